@@ -18,12 +18,10 @@
 //! | [`decode`] | which changes of the slot are events, and their positions |
 //! | [`record`] | the mapping of a row to a record |
 //! | [`wal`] | positions and the pgoutput protocol |
-//! | [`codec`] | JSON to and from Avro and Protobuf, and validation by JSON Schema |
 //! | [`cleanup_cursor`] | the next batch of a pass of clean-up |
 
 pub(crate) mod cleanup_cursor;
 pub(crate) mod clock;
-pub(crate) mod codec;
 pub mod dead_letter;
 pub(crate) mod decode;
 pub(crate) mod dispatch;
@@ -56,3 +54,6 @@ pub use self::{
     },
     settings::Settings,
 };
+
+// For `consume/handler/function.rs`.
+pub(crate) use crate::codec;

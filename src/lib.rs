@@ -73,11 +73,13 @@
 
 pub mod base;
 pub mod cli;
+mod codec;
 mod commands;
 pub mod config;
 pub mod consume;
 pub mod core;
 pub mod dead_letters;
+mod debezium;
 pub mod kafka;
 mod net;
 mod observe;

@@ -23,10 +23,10 @@ use tokio::{
 use self::{api::Api, by_id::ById, subject::Subject};
 use crate::{
     base::{command_line::CommandLine, problem::Problem},
+    codec::{self, Schema},
     config::Config,
     core::{
         Now,
-        codec::{self, Schema},
         record::{
             mapper::Mapper,
             row::{Origin as ReadFrom, OutboxRow},

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `find` | [`audit`], whose evidence and verdicts it shares |
 //! | `skip`, `uninstall` | [`slot`], which has the plans that change a slot |
-//! | `import-debezium`, `shadow` | `debezium` |
+//! | `import-debezium`, `shadow` | `debezium`, beside this folder |
 //!
 //! `missing_numbers`, `progress`, `replay_guard` and `slot_copy` serve several commands.
 
@@ -15,7 +15,6 @@ pub mod audit;
 pub(crate) mod check;
 pub(crate) mod cleanup;
 pub(crate) mod dead_letters;
-pub(crate) mod debezium;
 pub(crate) mod drain;
 pub(crate) mod init;
 pub(crate) mod missing_numbers;

@@ -14,13 +14,24 @@ use std::{
 use regex::Regex;
 
 /// What each folder may import besides itself and the [`GROUND`], from the top down.
-const FOLDERS: [(&str, &[&str]); 16] = [
+const FOLDERS: [(&str, &[&str]); 17] = [
     ("main", &[]),
     ("lib", &["commands"]),
     ("commands", &["*"]),
     (
         "cli",
-        &["config", "core", "dead_letters", "postgres", "tools"],
+        &[
+            "config",
+            "core",
+            "dead_letters",
+            "debezium",
+            "postgres",
+            "tools",
+        ],
+    ),
+    (
+        "debezium",
+        &["config", "core", "kafka", "postgres", "registry", "tools"],
     ),
     (
         "service",
@@ -88,7 +99,7 @@ const FOLDERS: [(&str, &[&str]); 16] = [
 ];
 
 /// The folders that all others may import. Each imports only those after it.
-const GROUND: [&str; 3] = ["net", "os", "base"];
+const GROUND: [&str; 4] = ["net", "os", "codec", "base"];
 
 /// The layers inside a folder, from the top down. A layer imports only those after it; the
 /// folder's other files are its lowest layer.
@@ -111,7 +122,6 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "rewind",
             "init",
             "dead_letters",
-            "debezium",
             "check",
             "recover",
             "replay",
@@ -153,7 +163,8 @@ const LAYERS: [(&str, &[&str]); 4] = [
 ];
 
 /// These folders decide and do nothing else: they are given the time, and have no socket and no task.
-const CORES: [&str; 4] = [
+const CORES: [&str; 5] = [
+    "codec",
     "core",
     "consume/core",
     "tools/audit/judge",
@@ -174,7 +185,7 @@ const NOT_IN_CORE: [&str; 9] = [
 
 /// Where the Kafka client may be named.
 const KAFKA_CLIENT: [&str; 7] = [
-    "tools/debezium/shadow/topics",
+    "debezium/shadow/topics",
     "kafka",
     "sink/kafka",
     "consume/source/kafka",
@@ -340,7 +351,7 @@ fn commands_run_no_sql_of_their_own() {
     let mut found = BTreeSet::new();
     for (module, code) in modules()
         .iter()
-        .filter(|(module, _)| is_in(module, "commands") || is_in(module, "tools"))
+        .filter(|(module, _)| ["commands", "debezium", "tools"].contains(&step(module, 0)))
     {
         found.extend(
             calls

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 
 use super::{slot_name, timeout};
-use crate::tools::debezium::Ignored;
+use crate::debezium::Ignored;
 
 #[derive(Clone, Debug, Args)]
 pub struct Shadow {

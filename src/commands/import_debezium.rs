@@ -6,7 +6,7 @@ use super::output::{self, Out};
 use crate::{
     base::{error::Exit, finding::Level},
     cli,
-    tools::debezium::import,
+    debezium::import,
 };
 
 pub fn import_debezium(options: &cli::ImportDebezium) -> anyhow::Result<Exit> {

@@ -5,9 +5,9 @@ use crate::{
     base::error::Exit,
     cli,
     config::Config,
+    debezium::{self, ShadowOptions},
     os::env::Env,
     stop,
-    tools::debezium::{self, ShadowOptions},
 };
 
 pub async fn shadow(config: &Config, env: &Env, flags: cli::Shadow) -> anyhow::Result<Exit> {

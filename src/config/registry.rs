@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{Consumer, Outbox, Problem, http_client, schemas::Decode, token::at_most_one, units};
 use crate::{
-    core::codec,
+    codec,
     net::{http_client::ClientSettings, tls::TlsFiles},
     os::env::Secret,
 };

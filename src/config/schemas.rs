@@ -8,9 +8,9 @@ use serde::{
 };
 
 use super::{Outbox, Problem};
-use crate::core::{
+use crate::{
     codec,
-    record::{
+    core::record::{
         mapping::{Encoding, Format},
         schemas::rule::{Origin, Rule, Rules, Version, is_version},
         topic_template::{Part, Template},

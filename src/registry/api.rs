@@ -16,11 +16,9 @@ use tokio::time::timeout;
 use super::compiling;
 use crate::{
     base::{problem::Problem, uri::RESERVED},
+    codec::{Format, MAX_REFERENCES, MAX_SCHEMA_BYTES, Purpose, Reference, Schema},
     config::Registry,
-    core::{
-        codec::{Format, MAX_REFERENCES, MAX_SCHEMA_BYTES, Purpose, Reference, Schema},
-        record::schemas::cache::{Failure, Kind},
-    },
+    core::record::schemas::cache::{Failure, Kind},
     net::http_client::{Client, Response},
     os::{env::Secret, text_file},
 };

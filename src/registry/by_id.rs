@@ -7,9 +7,9 @@ use std::{
 };
 
 use super::api::Api;
-use crate::core::{
+use crate::{
     codec::Schema,
-    record::schemas::cache::{Failure, MAX_ENTRIES},
+    core::record::schemas::cache::{Failure, MAX_ENTRIES},
 };
 
 /// A failure is the answer for this long, so that a topic's records do not each cause a request.

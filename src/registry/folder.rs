@@ -9,10 +9,8 @@ use std::{
 
 use crate::{
     base::problem::Problem,
-    core::{
-        codec::{MAX_SCHEMA_BYTES, Reference, Schema},
-        record::schemas::cache::{Failure, Kind, Loaded},
-    },
+    codec::{MAX_SCHEMA_BYTES, Reference, Schema},
+    core::record::schemas::cache::{Failure, Kind, Loaded},
     os::text_file,
 };
 

@@ -6,12 +6,10 @@ use std::sync::Arc;
 use super::api::{Api, Version};
 use crate::{
     base::problem::Problem,
-    core::{
-        codec::{Encoder, Format, Options, Purpose},
-        record::schemas::{
-            cache::{Failure, Kind, Loaded, Lookup},
-            rule,
-        },
+    codec::{Encoder, Format, Options, Purpose},
+    core::record::schemas::{
+        cache::{Failure, Kind, Loaded, Lookup},
+        rule,
     },
 };
 

@@ -21,6 +21,7 @@ use crate::{
         finding::Findings,
         fix::{Fix, FixId},
     },
+    codec::schema_id,
     config::{Config, consumer::From},
     consume::{
         consumer::{Consumer, TableMode, Target},
@@ -31,7 +32,7 @@ use crate::{
         event::NO_VERSION,
         source::kafka::copy_record,
     },
-    core::{codec::schema_id, receipt::is_receipt},
+    core::receipt::is_receipt,
     kafka::{Next, Ranges, Scan, Tools, reader::Record},
 };
 

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use crate::{base::uuid_text, core::codec::number};
+use crate::{base::uuid_text, codec::number};
 
 /// The types that the key's column may have. Equal values of any other can differ in ways that walpost does not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

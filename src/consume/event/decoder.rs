@@ -10,10 +10,10 @@
 use std::sync::Arc;
 
 use crate::{
+    codec::{TypeNames, schema_id},
     config::{self, Config, schemas::Decode},
     consume::core::ConsumerRecord,
     core::{
-        codec::{TypeNames, schema_id},
         dead_letter::{messages::Fault, privacy::UNDECODABLE},
         record::schemas::cache::{Failure, Kind},
     },

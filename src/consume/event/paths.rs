@@ -1,6 +1,6 @@
 //! Follows many paths into a JSON value at once, so that each object's members are visited only once.
 
-use crate::core::codec::json::{Kind, Value};
+use crate::codec::json::{Kind, Value};
 
 /// The paths, merged at their common beginnings. A *node* stands for the steps that lead to it.
 pub struct PathTree {

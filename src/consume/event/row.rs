@@ -10,17 +10,17 @@ use super::{
     value::{ColumnType, Refusal, Scalar, TextForm, write_hex, write_member, write_text},
 };
 use crate::{
+    codec::{
+        Mismatch,
+        json::{Kind, Tape, Value},
+        schema_id,
+    },
     config::{
         self,
         columns::{Alternative, ColumnSource},
     },
     consume::core::ConsumerRecord,
     core::{
-        codec::{
-            Mismatch,
-            json::{Kind, Tape, Value},
-            schema_id,
-        },
         dead_letter::messages::Fault,
         record::{json, mapping::OCCURRED_AT},
     },

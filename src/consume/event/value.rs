@@ -6,14 +6,12 @@ use std::io::Write as _;
 use jiff::Timestamp;
 
 use crate::{
-    config::columns::TimeUnit,
-    core::{
-        codec::{
-            json::{Kind, Value},
-            number::{self, Number},
-        },
-        record::json,
+    codec::{
+        json::{Kind, Value},
+        number::{self, Number},
     },
+    config::columns::TimeUnit,
+    core::record::json,
 };
 
 /// How a column takes a member of the event.
@@ -235,7 +233,7 @@ pub fn write_hex(to: &mut Vec<u8>, bytes: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::{Scalar::*, TextForm::*, TimeUnit::*, *};
-    use crate::core::codec::json::Tape;
+    use crate::codec::json::Tape;
 
     #[test]
     fn a_value_arrives_unchanged_is_converted_exactly_or_is_refused() {

@@ -16,7 +16,7 @@ use super::{
     row::{OutboxRow, Unmappable},
     topic_template::{Part, Template},
 };
-use crate::core::codec::{Doubt, Event, Mismatch};
+use crate::codec::{Doubt, Event, Mismatch};
 
 /// The first lookup of the row's schema has no answer yet. No dead letter has this code.
 pub const PENDING: &str = "schema_pending";

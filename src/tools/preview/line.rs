@@ -1,9 +1,9 @@
 //! Formats a row as a line of JSON, which has its record or the reason why it has none.
 
 use crate::{
+    codec::schema_id,
     config::Config,
     core::{
-        codec::schema_id,
         record::{
             event_time::own_time,
             headers::Headers,

@@ -6,14 +6,12 @@ use std::{
 };
 
 use crate::{
+    codec::json::{Kind, Tape, Value},
     consume::{
         core::{ConsumerRecord, identity::is_uuid},
         event::has_fallback_id,
     },
-    core::{
-        codec::json::{Kind, Tape, Value},
-        record::mapping::OCCURRED_AT,
-    },
+    core::record::mapping::OCCURRED_AT,
 };
 
 /// Deep enough for an object inside the state inside an envelope.

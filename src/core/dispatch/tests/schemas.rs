@@ -2,14 +2,16 @@
 //! registry always has the schema of topic `t1`.
 
 use super::*;
-use crate::core::{
+use crate::{
     codec::{Encoder, Format, Options, Schema},
-    ledger::RowContent,
-    record::{
-        row::{Origin, Reread},
-        schemas::cache::{self, Kind, Loaded},
+    core::{
+        ledger::RowContent,
+        record::{
+            row::{Origin, Reread},
+            schemas::cache::{self, Kind, Loaded},
+        },
+        wal::position::Position,
     },
-    wal::position::Position,
 };
 
 const SETUP_RETRY_FOR: u64 = 60;

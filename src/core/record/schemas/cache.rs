@@ -30,9 +30,9 @@ use std::{
 use super::{MISMATCH, PENDING, rule::Rule};
 use crate::{
     base::problem::{Problem, ToProblem},
+    codec::{Encoder, Schema},
     core::{
         clock::{Now, TICK},
-        codec::{Encoder, Schema},
         record::row::Unmappable,
     },
 };

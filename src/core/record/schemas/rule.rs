@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use crate::core::{codec, record::topic_template::Template};
+use crate::{codec, core::record::topic_template::Template};
 
 /// In a subject's template, this name is the record's topic and no column.
 const TOPIC: &str = "topic";

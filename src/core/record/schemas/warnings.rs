@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::cache::{Loaded, MAX_ENTRIES};
-use crate::core::codec::Doubt;
+use crate::codec::Doubt;
 
 /// Further warnings are dropped until these are taken. Some commands never take them.
 const MAX_PENDING: usize = 100;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::core::{codec::Format, record::tests::mapping};
+use crate::{codec::Format, core::record::tests::mapping};
 
 const REFRESH: Duration = Duration::from_secs(60);
 

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::types::{Id, Shape, Types};
-use crate::core::codec::{
+use crate::codec::{
     error::Mismatch,
     event::TypeNames,
     number::{write_decimal, write_float, write_integer},

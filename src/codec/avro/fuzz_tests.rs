@@ -2,7 +2,7 @@
 
 use crate::{
     base::fuzz_tests::{fuzz, fuzz_text},
-    core::codec::{
+    codec::{
         Encoder, Event, Format, Options, Purpose, Schema,
         tests::{body, decoded, encoder},
     },

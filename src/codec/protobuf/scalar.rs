@@ -6,7 +6,7 @@ use prost_reflect::Kind;
 
 use crate::{
     base::uuid_text::parse_hyphenated,
-    core::codec::{
+    codec::{
         error::{CAST_TO_TEXT, Mismatch, list},
         json::{self, Value},
         number::{float, integer, write_float, write_integer},

@@ -1,7 +1,7 @@
 //! A compiled Avro schema. Types refer to each other by index, so that they can be recursive.
 
 use super::outer::{self, Named, Outer};
-use crate::core::codec::{
+use crate::codec::{
     error::list,
     json::Kind,
     text::EXPECTED_BYTES,

@@ -11,7 +11,7 @@ use super::{
     scalar::{self, insert_length, no_groups, takes_null, write_bytes, write_tag},
     well_known::{self, WellKnown},
 };
-use crate::core::codec::{
+use crate::codec::{
     error::{MISSING_FIELD, Mismatch, REPEATED_FIELD, UNKNOWN_FIELD},
     json::{self, Value},
     limits::MAX_PAYLOAD_BYTES,

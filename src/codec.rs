@@ -1,7 +1,7 @@
 //! Converts between JSON and Confluent's wire format for Avro, Protobuf and JSON Schema. A value
 //! is converted exactly or refused; `docs/reference/schema-types.md` has the rules.
 //!
-//! This module performs no I/O and imports nothing else of the crate. The caller supplies each
+//! This module performs no I/O and imports only `base`. The caller supplies each
 //! schema that another one refers to.
 //!
 //! <https://docs.confluent.io/platform/current/schema-registry/fundamentals/serdes-develop/index.html#wire-format>

@@ -10,7 +10,7 @@ use super::{
     scalar,
     types::{Field, Id, Names, Shape, Types},
 };
-use crate::core::codec::{
+use crate::codec::{
     error::{CAST_TO_TEXT, MISSING_FIELD, Mismatch, REPEATED_FIELD, UNKNOWN_FIELD},
     event::Doubt,
     json::{Kind, Value},

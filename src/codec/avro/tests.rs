@@ -1,4 +1,4 @@
-use crate::core::codec::{
+use crate::codec::{
     Encoder, Format, Options, Schema,
     tests::{
         Dice, assert_has, body, decoded, dropping, encoder, references, refusal, round_trip,

@@ -3,7 +3,7 @@
 use super::types::Shape;
 use crate::{
     base::uuid_text::parse_hyphenated,
-    core::codec::{
+    codec::{
         json::{Kind, Tape, Value},
         limits::MAX_PRECISION,
         number::{Number, float, integer, is_not_finite, write_decimal},

@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use jsonschema::{Draft, ReferencingError, Registry, Retrieve, uri};
 use serde_json::Value;
 
-use crate::core::codec::error::SchemaError;
+use crate::codec::error::SchemaError;
 
 /// Subschemas that apply to one value, by `$ref`, `allOf` and the like: inside each other, and
 /// in all.

@@ -8,10 +8,8 @@ use std::{
 
 use crate::{
     core::wal::position::Position,
-    tools::{
-        audit::{Fault, KeyOrder},
-        debezium::shadow::topics::Record,
-    },
+    debezium::shadow::topics::Record,
+    tools::audit::{Fault, KeyOrder},
 };
 
 /// No more events are read while those that wait take this much memory.
@@ -188,7 +186,7 @@ impl Waiting {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{core::wal::position::Lsn, tools::debezium::shadow::compare::tests::record};
+    use crate::{core::wal::position::Lsn, debezium::shadow::compare::tests::record};
 
     fn waiting(records: impl IntoIterator<Item = Record>) -> Waiting {
         let mut waiting = Waiting::default();

@@ -1,4 +1,4 @@
-use crate::core::codec::{
+use crate::codec::{
     Format, Schema,
     tests::{assert_has, body, decoded, encoder, references, refusal, schema_error},
 };

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::core::codec::{
+use crate::codec::{
     Encoder, Format, Options, Purpose, Schema,
     tests::{assert_has, body, encoder, refusal},
 };

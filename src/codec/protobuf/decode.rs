@@ -10,7 +10,7 @@ use super::{
     scalar::{self, Entry},
     well_known::{self, WellKnown, last},
 };
-use crate::core::codec::{
+use crate::codec::{
     error::Mismatch,
     limits::MAX_VALUES,
     text::{write_base64, write_comma, write_key, write_string},

@@ -13,7 +13,7 @@ use protox::{
     file::{File, FileResolver, GoogleFileResolver},
 };
 
-use crate::core::codec::{
+use crate::codec::{
     error::SchemaError,
     limits::MAX_DEPTH,
     source::{Purpose, Reference, without_bom},

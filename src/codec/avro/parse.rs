@@ -6,7 +6,7 @@ use super::{
     encode::{Mode, encode},
     types::{Field, Id, Names, Node, Shape, Types},
 };
-use crate::core::codec::{
+use crate::codec::{
     error::{Mismatch, SchemaError},
     json::{Kind, Tape, Value},
     limits::{MAX_DEPTH, MAX_PAYLOAD_BYTES, MAX_PRECISION, MAX_SCHEMA_BYTES},

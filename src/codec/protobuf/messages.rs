@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use prost_reflect::MessageDescriptor;
 
 use super::ProtoFile;
-use crate::core::codec::{
+use crate::codec::{
     error::{Mismatch, SchemaError, list, shorten},
     event::{Doubt, Event, rate_name},
     wire::write_long,

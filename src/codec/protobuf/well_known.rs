@@ -4,7 +4,7 @@ use prost::encoding::WireType;
 use prost_reflect::{FieldDescriptor, MessageDescriptor};
 
 use super::scalar::{Entry, write_bytes, write_number};
-use crate::core::codec::{
+use crate::codec::{
     error::Mismatch,
     json::Value,
     limits::MAX_PRECISION,

@@ -3,7 +3,7 @@ use prost::Message as _;
 use prost_reflect::DynamicMessage;
 
 use super::ProtoFile;
-use crate::core::codec::{
+use crate::codec::{
     Encoder, Format, Options, Purpose, Schema,
     tests::{
         Dice, assert_has, body, decoded, dropping, encoder, references, refusal, round_trip,

@@ -18,8 +18,8 @@ use super::{
     compare::{Class, Difference},
 };
 use crate::{
-    base::error::Exit, core::wal::position::Position, os::terminal::quantity, stop,
-    tools::debezium::shadow::topics::Found,
+    base::error::Exit, core::wal::position::Position, debezium::shadow::topics::Found,
+    os::terminal::quantity, stop,
 };
 
 /// Between two lines about the progress, where there is no terminal.

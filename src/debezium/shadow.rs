@@ -35,6 +35,7 @@ use crate::{
         },
         sink::kafka::{error_code::over_client_limit, topic_settings::Limit},
     },
+    debezium::shadow::topics::{Checkpoint, Found, Record, Topics},
     os::{env::Env, shutdown::Shutdown},
     postgres::{
         client::{conninfo::ConnInfo, sql},
@@ -47,10 +48,7 @@ use crate::{
     },
     registry::Source,
     stop,
-    tools::{
-        debezium::shadow::topics::{Checkpoint, Found, Record, Topics},
-        slot_copy::{self, Row, SlotCopy, is_before_publication},
-    },
+    tools::slot_copy::{self, Row, SlotCopy, is_before_publication},
 };
 
 const APPLICATION: &str = "walpost:shadow";

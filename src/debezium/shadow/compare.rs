@@ -4,12 +4,12 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::core::record::mapping::OCCURRED_AT;
-use crate::tools::{
-    audit::{CONNECTOR_HEADERS, Content, Part},
+use crate::{
     debezium::{
         Ignored,
         shadow::topics::{Header, Record},
     },
+    tools::audit::{CONNECTOR_HEADERS, Content, Part},
 };
 
 /// So many bytes are shown of each side, and so many of them before the first that differs.

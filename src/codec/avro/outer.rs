@@ -2,7 +2,7 @@
 //! records that wrap the event. Unions inside an event are not among them.
 
 use super::types::{Id, Node, Shape};
-use crate::core::codec::event::rate_name;
+use crate::codec::event::rate_name;
 
 /// The search for wrapping records ends at this many, also in a recursive schema.
 const MAX_ENVELOPES: usize = 32;
