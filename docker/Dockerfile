@@ -11,11 +11,11 @@ ENV AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE=16
 # An empty program compiles the dependencies into a layer of their own, which a change of the sources leaves valid.
 # Its output is removed, or cargo would take it for newer than the real sources.
 COPY Cargo.toml Cargo.lock ./
-RUN mkdir src && touch src/lib.rs && echo 'fn main() {}' > src/main.rs \
+RUN mkdir src sql && touch src/lib.rs && echo 'fn main() {}' > src/main.rs && cp src/main.rs sql/build.rs \
  && cargo fetch --locked \
  && cargo build --release --locked \
  && cargo clean --release --locked --package walpost \
- && rm -r src
+ && rm -r src sql
 COPY src src
 COPY sql sql
 COPY docs docs

@@ -35,8 +35,9 @@
 //! `postgres/client/settings.rs` has the settings of the sessions.
 //!
 //! The statements of the slot, the dead letters, the consumer, clean-up and marking are in `sql/queries/`, one file each.
-//! A long part that several need has its own file, which `postgres/client/parts.rs` joins with them. A short rule is
-//! repeated between `-- shared` and `-- end`, and a test keeps the copies equal.
+//! `postgres/client/script.rs` says how they get their values. A rule that several need has its own file in `parts/`, which
+//! they `\include`. A rule that reads better in its place, as in a DELETE, is repeated
+//! between `-- shared` and `-- end`, and a test keeps the copies equal.
 //!
 //! Some names are public without being declared so: error codes and classes are stored and label metrics, kept
 //! histories hold the names of steps, and the manual's pages on incidents quote messages. Tests pin them.

@@ -36,7 +36,7 @@ SELECT pg_catalog.json_build_object(
   'slot', (SELECT pg_catalog.to_json(s) FROM slot s),
   -- The standbys that may have a copy of the slot: hot_standby_feedback sets catalog_xmin while one has a logical slot. An inactive
   -- slot counts too, because its standby can still be promoted.
-  'standbys', (SELECT coalesce(pg_catalog.json_object_agg(slot_name, restart_lsn), '{}') FROM pg_catalog.pg_replication_slots
+  'standbys', (SELECT coalesce(pg_catalog.json_object_agg(slot_name, restart_lsn), '{{}}') FROM pg_catalog.pg_replication_slots
     WHERE slot_type = 'physical' AND catalog_xmin IS NOT NULL AND restart_lsn IS NOT NULL AND wal_status <> 'lost'),
   'has_physical_slot', EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical'),
   -- Those that keep the most WAL. Column inactive_since exists from PostgreSQL 17 on.

@@ -1,4 +1,5 @@
-//! Some statements in `sql/queries/` repeat a short rule. These tests keep the copies equal.
+//! Some statements in `sql/queries/` repeat a short rule. These tests keep the copies equal to each other, and to
+//! the file of that name in `parts/`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,12 +9,9 @@ use std::{
 
 use regex::Regex;
 
-use crate::{
-    core::dead_letter::{
-        rule::may_run,
-        state::{Change, Status},
-    },
-    postgres::{client::parts::PARTS, slot::timeline::TIMELINE},
+use crate::core::dead_letter::{
+    rule::may_run,
+    state::{Change, Status},
 };
 
 fn statements(folder: &Path) -> Vec<(PathBuf, String)> {
@@ -31,6 +29,10 @@ fn statements(folder: &Path) -> Vec<(PathBuf, String)> {
 
 fn all() -> Vec<(PathBuf, String)> {
     statements(&Path::new(env!("CARGO_MANIFEST_DIR")).join("sql/queries"))
+}
+
+fn parts() -> Vec<(PathBuf, String)> {
+    statements(&Path::new(env!("CARGO_MANIFEST_DIR")).join("sql/queries/parts"))
 }
 
 fn statuses_of(marker: &str) -> Vec<Status> {
@@ -87,8 +89,20 @@ fn marked_statuses_are_those_of_the_state_machine() {
 
 #[test]
 fn shared_blocks_are_the_same_everywhere() {
-    let words = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
-    let mut first = BTreeMap::from([("timeline".to_owned(), words(TIMELINE))]);
+    let words = |text: &str| {
+        let code = text.lines().filter(|line| !line.trim().starts_with("--"));
+        Vec::from_iter(code.flat_map(str::split_whitespace)).join(" ")
+    };
+    let mut first = BTreeMap::new();
+    for (path, text) in parts() {
+        let name = path
+            .file_stem()
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .replace('_', " ");
+        first.insert(name, words(&text));
+    }
     for (path, text) in all() {
         let mut open: Vec<(&str, String)> = Vec::new();
         for line in text.lines().map(str::trim) {
@@ -100,7 +114,7 @@ fn shared_blocks_are_the_same_everywhere() {
                 assert_eq!(&words(&block), expected, "{path:?}: {name}");
             } else {
                 open.iter_mut()
-                    .for_each(|(_, block)| *block += &format!(" {line}"));
+                    .for_each(|(_, block)| *block += &format!("{line}\n"));
             }
         }
         assert!(open.is_empty(), "{path:?}: a block has no end");
@@ -108,22 +122,15 @@ fn shared_blocks_are_the_same_everywhere() {
 }
 
 #[test]
-fn the_placeholders_are_those_of_the_parts() {
-    let placeholder = Regex::new(r"(?m)^ *(\{\w+\})$").unwrap();
-    let mut used = BTreeSet::new();
-    for (path, text) in all() {
-        // `postgres/slot/query.rs` fills in the placeholders of that file at run time.
-        if !path.ends_with("facts.sql") {
-            used.extend(
-                placeholder
-                    .captures_iter(&text)
-                    .map(|found| found[1].to_owned()),
-            );
-        }
+fn each_part_is_included() {
+    let files = all();
+    for (path, _) in parts() {
+        let line = format!("\\include parts/{}\n", path.file_name().unwrap().display());
+        assert!(
+            files.iter().any(|(_, text)| text.contains(&line)),
+            "{path:?}"
+        );
     }
-    let known = PARTS.map(|(placeholder, _)| placeholder.to_owned());
-    assert_eq!(used, BTreeSet::from(known));
-    assert!(PARTS.iter().all(|(_, part)| !placeholder.is_match(part)));
 }
 
 #[test]

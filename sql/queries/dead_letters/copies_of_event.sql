@@ -7,10 +7,7 @@ WITH of_event AS MATERIALIZED (
 )
 SELECT DISTINCT ON (l.outbox) l.id, (SELECT from_table FROM of_event WHERE id = $4) IS TRUE AS wants_row,
   EXISTS (SELECT FROM of_event r WHERE r.slot = $1 AND r.position_lsn IS NULL AND
-    -- shared: is correction
-    -- Resend r has published the event of dead letter l from its table. One that names no table cannot mean a later dead letter.
-    r.from_table AND r.status = 'resolved' AND (r.outbox = l.outbox OR r.outbox = '' AND r.id > l.id)
-    -- end
+    \include parts/is_correction.sql
   ) AS is_corrected
 FROM of_event l
 WHERE l.slot = $1 AND l.id < $4 AND $3 IN ('', l.outbox) AND l.has_content

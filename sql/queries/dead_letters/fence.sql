@@ -4,7 +4,5 @@
 SELECT CASE WHEN $4 THEN pg_catalog.set_config('synchronous_commit', 'local', true) END
 FROM walpost.slot
 WHERE slot = $1 AND epoch = $2 AND $3 =
-  -- shared: timeline
-  greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, (pg_catalog.pg_control_checkpoint()).timeline_id)
-  -- end
+  \include parts/timeline.sql
 FOR KEY SHARE

@@ -8,12 +8,7 @@ SELECT id, outbox, coalesce(event_id, CASE WHEN outbox = ANY ($4) THEN order_by 
   status = 'ignored' AND EXISTS (
     SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = o.event_id AND id > o.id AND outbox IN (o.outbox, '') OFFSET 0) d
     WHERE position_lsn IS NULL AND status = 'resolved' AND
-      -- shared: same group
-      -- Dead letter d belongs to the group of slot $1. One that has outlived its slot's row has the group itself.
-      coalesce((SELECT s.group_name FROM walpost.slot s WHERE s.slot = d.slot), d.former_group, '') = coalesce(
-        (SELECT s.group_name FROM walpost.slot s WHERE s.slot = $1),
-        (SELECT l.former_group FROM walpost.dead_letter l WHERE l.slot = $1 AND l.former_group IS NOT NULL LIMIT 1), '')
-      -- end
+      \include parts/same_group.sql
   ) AS is_resent
 FROM (
   (SELECT id, outbox, event_id, order_by, record_ms, committed_at, status FROM walpost.dead_letter
@@ -23,12 +18,7 @@ FROM (
   -- An event is ignored for its table, whichever slot of the group had it.
   (SELECT id, outbox, event_id, order_by, record_ms, committed_at, status FROM walpost.dead_letter d
    WHERE ($5 OR slot <> $1 AND position_lsn >= $6::pg_catalog.pg_lsn) AND status = 'ignored' AND id > $2 AND position_lsn IS NOT NULL AND
-     -- shared: same group
-     -- Dead letter d belongs to the group of slot $1. One that has outlived its slot's row has the group itself.
-     coalesce((SELECT s.group_name FROM walpost.slot s WHERE s.slot = d.slot), d.former_group, '') = coalesce(
-       (SELECT s.group_name FROM walpost.slot s WHERE s.slot = $1),
-       (SELECT l.former_group FROM walpost.dead_letter l WHERE l.slot = $1 AND l.former_group IS NOT NULL LIMIT 1), '')
-     -- end
+     \include parts/same_group.sql
    ORDER BY id LIMIT $3)
 ) o
 ORDER BY id

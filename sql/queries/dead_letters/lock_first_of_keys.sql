@@ -16,20 +16,11 @@ FROM unnest($2, $3, $4) WITH ORDINALITY k (topic, key, max_rows, number)
   ) o
   LEFT JOIN LATERAL (
     SELECT life, position_lsn::text, position_ordinal, status, error_class IS NOT NULL AS failed,
-      -- shared: size
-      (coalesce(pg_catalog.octet_length(payload), 0) + coalesce(pg_catalog.octet_length(key), 0)
-        + coalesce(pg_catalog.length(headers::text), 0) + coalesce(pg_catalog.length(raw::text), 0))::bigint
-      -- end
+      \include parts/dead_letter_size.sql
       AS bytes,
-      {awaited}
+      \include parts/awaited.sql
       IS NOT NULL OR
-      -- shared: awaits resend
-      -- Dead letter d gives way to its resend. Once that has failed, only a held one goes on waiting: nobody has asked for it.
-      EXISTS (
-        SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = d.event_id OFFSET 0) r
-        WHERE d.position_lsn IS NOT NULL AND r.position_lsn IS NULL AND r.id > d.id AND r.slot = d.slot AND r.outbox IN (d.outbox, '')
-          AND (r.status = 'pending' OR r.status = 'replaying' OR r.status = 'held' OR r.status = 'dead' AND d.status = 'held'))
-      -- end
+      \include parts/awaits_resend.sql
       AS waits
     FROM walpost.dead_letter d WHERE d.id = o.id
     FOR UPDATE SKIP LOCKED

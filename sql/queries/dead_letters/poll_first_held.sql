@@ -13,5 +13,5 @@ FROM (
   ORDER BY o.life, o.position_lsn, o.position_ordinal LIMIT 1
 ) d
 WHERE d.status = 'held' /* allows Release */ AND
-  {awaited}
+  \include parts/awaited.sql
   IS NULL

@@ -6,7 +6,7 @@ UPDATE walpost.dead_letter d SET
     SELECT CASE WHEN stays THEN d.former_topic ELSE d.topic END, CASE WHEN stays THEN d.former_key ELSE d.key END
     FROM (
       SELECT d.former_key IS NOT NULL AND (d.mapped_by IS NULL OR
-        {awaited}
+        \include parts/awaited.sql
         IS NOT NULL) AS stays
       OFFSET 0) s),
   -- Nothing else would release a held row that has lost its key.

@@ -9,10 +9,7 @@ WITH page AS (
   ORDER BY id LIMIT $6
 ), sized AS (
   SELECT id, coalesce(pg_catalog.length(source_row::text), 0) +
-    -- shared: size
-    (coalesce(pg_catalog.octet_length(payload), 0) + coalesce(pg_catalog.octet_length(key), 0)
-      + coalesce(pg_catalog.length(headers::text), 0) + coalesce(pg_catalog.length(raw::text), 0))::bigint
-    -- end
+    \include parts/dead_letter_size.sql
     AS bytes
   FROM page
 )

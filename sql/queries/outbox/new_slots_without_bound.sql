@@ -5,9 +5,7 @@ SELECT c.slot
 FROM walpost.covered c JOIN walpost.slot s USING (slot)
   JOIN pg_catalog.pg_replication_slots r ON r.slot_name = c.slot AND r.confirmed_flush_lsn <= s.consistent_point
   LEFT JOIN walpost.backfill b
-  -- shared: backfill of unsent rows
-  ON (b.slot, b.outbox) = (c.slot, c.outbox) AND c.since_xid = '0' AND b.reason = 'backfill' AND NOT (pg_catalog.to_jsonb(b) ->> 'is_chosen')::boolean
-  -- end
+  \include parts/backfill_of_unsent_rows.sql
 WHERE c.outbox = $1 AND c.above IS NULL
   AND CASE WHEN c.since_xid = '0' THEN b.slot IS NOT NULL AND b.read_to IS NULL
     ELSE NOT EXISTS (SELECT FROM walpost.mark m WHERE m.written_by > c.since_xid) END

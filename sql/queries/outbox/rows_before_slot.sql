@@ -8,9 +8,7 @@
 SELECT coalesce(b.open_below, c.since_xid)::text::bigint AS since_xid, c.above, pg_catalog.to_jsonb(c) ->> 'order_by' AS order_by,
   b.slot IS NOT NULL AS has_unsent_rows
 FROM walpost.covered c LEFT JOIN walpost.backfill b
-  -- shared: backfill of unsent rows
-  ON (b.slot, b.outbox) = (c.slot, c.outbox) AND c.since_xid = '0' AND b.reason = 'backfill' AND NOT (pg_catalog.to_jsonb(b) ->> 'is_chosen')::boolean
-  -- end
+  \include parts/backfill_of_unsent_rows.sql
   -- The requests of old releases have is_chosen = false for all rows too.
   AND $3
 WHERE c.slot = $1 AND c.outbox = $2 AND c.above IS DISTINCT FROM ''

@@ -8,10 +8,7 @@
         'published', pg_catalog.min(r.id) FILTER (WHERE r.id > l.id AND r.status = 'resolved'),
         'open', pg_catalog.max(r.id) FILTER (WHERE r.id > l.id AND r.status IN ('pending', 'replaying', 'held', 'dead') /* open */),
         'is_corrected', pg_catalog.bool_or(
-          -- shared: is correction
-          -- Resend r has published the event of dead letter l from its table. One that names no table cannot mean a later dead letter.
-          r.from_table AND r.status = 'resolved' AND (r.outbox = l.outbox OR r.outbox = '' AND r.id > l.id)
-          -- end
+          \include parts/is_correction.sql
         ) IS TRUE)
       FROM (SELECT id, slot, outbox, status, position_lsn, from_table FROM walpost.dead_letter WHERE event_id = l.event_id OFFSET 0) r
       WHERE r.slot = l.slot AND r.position_lsn IS NULL AND r.outbox IN (l.outbox, '')

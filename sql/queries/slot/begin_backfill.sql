@@ -6,29 +6,26 @@ WITH slot AS (
     life = greatest(life + 1, (SELECT coalesce(pg_catalog.max(life), 0) + 1 FROM walpost.dead_letter)),
     -- After a second read, the slot must never go back to the part that lacks rows.
     consistent_point = greatest(
-      consistent_point, (SELECT read_to FROM walpost.backfill WHERE slot = :'slot' AND outbox = :'outbox' AND reads_again))
-  WHERE slot = :'slot' AND epoch = :'epoch'
+      consistent_point, (SELECT read_to FROM walpost.backfill WHERE slot = {slot} AND outbox = {outbox} AND reads_again))
+  WHERE slot = {slot} AND epoch = {epoch}
   RETURNING life
 ), second_read AS (
   UPDATE walpost.backfill SET
     reads_again = false, open_below = pg_catalog.pg_current_xact_id(), read_to = NULL, rows_sent = 0, rows_left = NULL,
-    reached = CASE WHEN pg_catalog.jsonb_typeof(reached) = 'object' THEN '{}'::jsonb END
+    reached = CASE WHEN pg_catalog.jsonb_typeof(reached) = 'object' THEN '{{}}'::jsonb END
   FROM slot s
-  WHERE slot = :'slot' AND outbox = :'outbox' AND reads_again AND read_to IS NOT NULL
+  WHERE slot = {slot} AND outbox = {outbox} AND reads_again AND read_to IS NOT NULL
 ), ranked AS (
   SELECT id, order_by,
     pg_catalog.row_number() OVER (ORDER BY
-      -- shared: order by row
-      CASE WHEN order_by ~ '^(-?[0-9]{1,38}|[0-9]{1,38}[.][0-9]{1,255})$' THEN order_by::numeric END,
-      order_by COLLATE "C", life, position_lsn, position_ordinal
-      -- end
+      \include parts/order_by_row.sql
     ) AS rank
   FROM walpost.dead_letter
-  WHERE slot = :'slot' AND outbox = :'outbox' AND order_by IS NOT NULL AND position_lsn IS NOT NULL
+  WHERE slot = {slot} AND outbox = {outbox} AND order_by IS NOT NULL AND position_lsn IS NOT NULL
     AND status IN ('pending', 'replaying', 'held', 'dead') /* open */
 ), moved AS (
   UPDATE walpost.dead_letter d SET
-    life = s.life, position_lsn = '0/0'::pg_catalog.pg_lsn + r.rank * :'spacing'::bigint, position_ordinal = 0
+    life = s.life, position_lsn = '0/0'::pg_catalog.pg_lsn + r.rank * {spacing}::bigint, position_ordinal = 0
   FROM ranked r, slot s
   WHERE d.id = r.id
 )

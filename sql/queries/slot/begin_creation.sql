@@ -7,32 +7,21 @@ SET restores = pg_catalog.jsonb_path_query_array(coalesce(t.restores, '[]') || p
   'lost_from', coalesce(server.replayed, pg_catalog.pg_current_wal_insert_lsn())), '$[last - 9 to last]')
 FROM walpost.slot s, (
   SELECT
-    -- shared: end of replay
-    -- NULL after a clean start. Aurora refuses the function.
-    CASE WHEN pg_catalog.to_regproc('aurora_version') IS NULL THEN pg_catalog.pg_last_wal_replay_lsn() END
-    -- end
+    \include parts/end_of_replay.sql
 ) AS server (replayed)
-WHERE t.slot = :'slot' AND s.slot = t.slot AND s.state = 'ready' AND s.updated_at < pg_catalog.pg_postmaster_start_time()
+WHERE t.slot = {slot} AND s.slot = t.slot AND s.state = 'ready' AND s.updated_at < pg_catalog.pg_postmaster_start_time()
   AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = s.slot)
   AND s.system_identifier = (SELECT system_identifier::text FROM pg_catalog.pg_control_system())
   AND t.timeline =
-    -- shared: timeline
-    greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, (pg_catalog.pg_control_checkpoint()).timeline_id)
-    -- end
+    \include parts/timeline.sql
 ;
 
--- Marks the slot as half made. The generation rises, because positions of the earlier slot may come again. The epoch rises, so that
+-- Records the slot as half made. The generation rises, because positions of the earlier slot may come again. The epoch rises, so that
 -- a publisher which reconnects compares the new slot with nothing of the old one.
 INSERT INTO walpost.slot AS s (slot, state, group_name, life, epoch)
 VALUES (
-  :'slot', 'creating', :'group',
-  -- shared: first generation and epoch
-  -- Dead letters outlive their slot's row, and come before all that a new slot brings. That includes those of other slots, which
-  -- an operator may hand over.
-  (SELECT coalesce(pg_catalog.max(life), 0) + 1 FROM walpost.dead_letter),
-  -- The clock is above the epochs of an earlier row of this name, whose publisher may still run.
-  (extract(epoch FROM pg_catalog.clock_timestamp()) * 1000)::bigint
-  -- end
+  {slot}, 'creating', {group},
+  \include parts/first_generation_and_epoch.sql
 )
 ON CONFLICT (slot) DO UPDATE SET
   state = 'creating', life = greatest(s.life + 1, excluded.life), epoch = s.epoch + 1,

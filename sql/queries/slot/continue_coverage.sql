@@ -1,5 +1,5 @@
 -- Lets the coverage of an outbox table apply to the partition that was this table until it was attached. Clean-up then removes
--- its published rows in their turn, and still keeps those from before the slot. Returns a row if the former table is a partition.
+-- its published rows when they are old enough, and still keeps those from before the slot. Returns a row if the former table is a partition.
 -- $1 the former table's oid, $2 the oids of the configured tables
 WITH line AS (
   SELECT relid::pg_catalog.oid AS oid FROM pg_catalog.pg_partition_ancestors($1)

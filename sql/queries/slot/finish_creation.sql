@@ -2,28 +2,22 @@
 -- reads_again: the tables whose backfill is repeated once the stream has passed it
 WITH timeline AS (
   INSERT INTO walpost.timeline (slot, timeline, first_restart_lsn)
-  VALUES (:'slot', :'timeline', (SELECT restart_lsn FROM pg_catalog.pg_replication_slots WHERE slot_name = :'slot'))
+  VALUES ({slot}, {timeline}, (SELECT restart_lsn FROM pg_catalog.pg_replication_slots WHERE slot_name = {slot}))
   ON CONFLICT (slot) DO UPDATE SET
     timeline = excluded.timeline, first_restart_lsn = excluded.first_restart_lsn, stale_until = NULL, undecodable_after = NULL
 ), backfill AS (
   -- A backfill must see the rows of all transactions that committed before the slot's start, so it waits for those open now.
-  UPDATE walpost.backfill SET open_below = pg_catalog.pg_current_xact_id(), reads_again = outbox = ANY (:'reads_again'::text[])
-  WHERE slot = :'slot' AND read_to IS NULL
+  UPDATE walpost.backfill SET open_below = pg_catalog.pg_current_xact_id(), reads_again = outbox = ANY ({reads_again}::text[])
+  WHERE slot = {slot} AND read_to IS NULL
 )
 INSERT INTO walpost.slot AS s (
   slot, state, group_name, system_identifier, database, database_oid, plugin,
   consistent_point, reserved_lsn, publication, publication_name, outboxes, init_takes_messages, life, epoch)
 VALUES (
-  :'slot', 'ready', :'group', :'system_identifier', :'database',
+  {slot}, 'ready', {group}, {system_identifier}, {database},
   (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()), 'pgoutput',
-  :'start', :'start', :'fingerprint', :'publication_name', :'outboxes', :'takes_messages',
-  -- shared: first generation and epoch
-  -- Dead letters outlive their slot's row, and come before all that a new slot brings. That includes those of other slots, which
-  -- an operator may hand over.
-  (SELECT coalesce(pg_catalog.max(life), 0) + 1 FROM walpost.dead_letter),
-  -- The clock is above the epochs of an earlier row of this name, whose publisher may still run.
-  (extract(epoch FROM pg_catalog.clock_timestamp()) * 1000)::bigint
-  -- end
+  {start}, {start}, {fingerprint}, {publication_name}, {outboxes}, {takes_messages},
+  \include parts/first_generation_and_epoch.sql
 )
 ON CONFLICT (slot) DO UPDATE SET
   state = 'ready', system_identifier = excluded.system_identifier, database = excluded.database,

@@ -1,6 +1,6 @@
 -- Lifts the halt, logs who did it, and returns it.
 WITH was AS (
-  SELECT slot, halted FROM walpost.slot WHERE slot = :'slot' AND halted IS NOT NULL FOR UPDATE
+  SELECT slot, halted FROM walpost.slot WHERE slot = {slot} AND halted IS NOT NULL FOR UPDATE
 ), lifted AS (
   UPDATE walpost.slot s SET halted = NULL FROM was WHERE s.slot = was.slot
 ), logged AS (

@@ -8,8 +8,5 @@ SELECT pg_catalog.jsonb_build_object(
     FROM walpost.timeline t, pg_catalog.jsonb_path_query(pg_catalog.to_jsonb(t), '$.restores[*]') AS restore
     WHERE t.slot = $1 AND restore ->> 'cluster' = (SELECT system_identifier::text FROM pg_catalog.pg_control_system())),
   'replayed_to',
-    -- shared: end of replay
-    -- NULL after a clean start. Aurora refuses the function.
-    CASE WHEN pg_catalog.to_regproc('aurora_version') IS NULL THEN pg_catalog.pg_last_wal_replay_lsn() END
-    -- end
+    \include parts/end_of_replay.sql
 ) AS starts

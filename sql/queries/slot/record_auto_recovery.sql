@@ -2,13 +2,11 @@
 -- recoveries: the last ones, with this one first; is_retry: an earlier attempt has written to the audit log
 WITH logged AS (
   INSERT INTO walpost.audit_log (verb, detail)
-  SELECT 'auto-recover', pg_catalog.jsonb_build_object('slot', :'slot'::text, 'cause', :'recoveries'::jsonb -> 0 -> 'cause')
-  WHERE NOT :'is_retry'::boolean
+  SELECT 'auto-recover', pg_catalog.jsonb_build_object('slot', {slot}::text, 'cause', {recoveries}::jsonb -> 0 -> 'cause')
+  WHERE NOT {is_retry}::boolean
 )
 INSERT INTO walpost.timeline (slot, timeline, auto_recoveries)
-VALUES (:'slot',
-  -- shared: timeline
-  greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, (pg_catalog.pg_control_checkpoint()).timeline_id)
-  -- end
-  , :'recoveries')
+VALUES ({slot},
+  \include parts/timeline.sql
+  , {recoveries})
 ON CONFLICT (slot) DO UPDATE SET auto_recoveries = excluded.auto_recoveries

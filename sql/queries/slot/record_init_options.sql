@@ -1,2 +1,2 @@
 -- Records the options of `init` that chose where the slot begins.
-UPDATE walpost.slot SET init_options = :'options' WHERE slot = :'slot'
+UPDATE walpost.slot SET init_options = {options} WHERE slot = {slot}

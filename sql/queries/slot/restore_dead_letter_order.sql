@@ -7,20 +7,17 @@
 WITH slot AS (
   SELECT coalesce(confirmed_lsn, consistent_point) AS position, repeats_to
   FROM walpost.slot
-  WHERE slot = :'slot' AND state = 'ready'
+  WHERE slot = {slot} AND state = 'ready'
 ), repeating AS (
   SELECT b.outbox FROM walpost.backfill b, slot s
-  WHERE b.slot = :'slot' AND (b.read_to IS NULL OR b.reads_again OR b.read_to > s.position)
+  WHERE b.slot = {slot} AND (b.read_to IS NULL OR b.reads_again OR b.read_to > s.position)
 ), keyed AS (
   SELECT id, life, position_lsn, position_ordinal,
     life < pg_catalog.max(life) OVER (PARTITION BY outbox, topic, key ORDER BY
-      -- shared: order by row
-      CASE WHEN order_by ~ '^(-?[0-9]{1,38}|[0-9]{1,38}[.][0-9]{1,255})$' THEN order_by::numeric END,
-      order_by COLLATE "C", life, position_lsn, position_ordinal
-      -- end
+      \include parts/order_by_row.sql
     ) AS overtakes
   FROM walpost.dead_letter
-  WHERE slot = :'slot'
+  WHERE slot = {slot}
     AND (outbox IN (SELECT outbox FROM repeating) OR EXISTS (SELECT FROM slot WHERE repeats_to > position))
     AND key IS NOT NULL AND order_by IS NOT NULL AND position_lsn IS NOT NULL
     AND status IN ('pending', 'replaying', 'held', 'dead') /* open */
@@ -29,7 +26,7 @@ WITH slot AS (
 )
 UPDATE walpost.dead_letter d SET
   life = (SELECT coalesce(pg_catalog.max(life), 0) + 1 FROM walpost.dead_letter),
-  position_lsn = '0/0'::pg_catalog.pg_lsn + o.rank * :'spacing'::bigint,
+  position_lsn = '0/0'::pg_catalog.pg_lsn + o.rank * {spacing}::bigint,
   position_ordinal = 0
 FROM overtaking o
 WHERE d.id = o.id

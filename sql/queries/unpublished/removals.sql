@@ -5,18 +5,7 @@
 -- another slot's record shows too little, and counts only if ours has none. Without any record, as after uninstall, the bound is NULL.
 -- $1: the table, with its schema; $2: its column order_by; $3: the slot
 -- $4: if order_by is a time, for how many milliseconds clean-up keeps a row; otherwise NULL
--- shared: attached partitions
--- The partitions that had rows when they were attached, each with its highest order_by of that time. A restore changes the OIDs,
--- so a record counts unless it is known to belong to another table.
-WITH attached AS (
-  SELECT r.partition, r.above, r.xmin AS recorded_by FROM walpost.covered_partition r
-  WHERE r.since_xid <> '0' AND r.above <> '' AND r.order_by = $2
-    AND EXISTS (SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-      WHERE n.nspname || '.' || c.relname = $1 AND c.relkind = 'p'
-        AND (c.oid IN (SELECT relid FROM pg_catalog.pg_partition_ancestors(r.partition))
-          OR NOT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = r.partition AND relispartition)))
-)
--- end
+\include parts/attached_partitions.sql
 , removed AS (
   SELECT c.removed_to IS NOT NULL AS has_number,
     CASE WHEN $4 IS NOT NULL THEN (c.last_at - ($4::text || ' milliseconds')::interval)::text

@@ -34,7 +34,7 @@ use crate::{
         dead_letter::messages::Fault,
         record::stored::{headers_from_json, headers_to_json},
     },
-    postgres::client::parts::sql_with_parts,
+    postgres::client::script::sql_file,
 };
 
 /// The most bytes of dead letters that one statement reads. That is more than a batch of records has, so
@@ -118,8 +118,7 @@ pub async fn has_due(
         return Ok(Some(false));
     }
     let name = &client.consumer().name;
-    let text = sql_with_parts!("consumer/dead_letters/has_due");
-    let poll = statement!(text = text, name, of.partition, except);
+    let poll = statement!("dead_letters/has_due", name, of.partition, except);
     let rows = client.query(poll).await?;
     Ok(rows.first().map(|row| row.try_get("is_due")).transpose()?)
 }
@@ -137,8 +136,8 @@ pub async fn lock_due(
     let least_uses = 0;
     client.expire_plans(least_uses)?;
     let text = match order {
-        IdOrder::OldestFirst => sql_with_parts!("consumer/dead_letters/lock_oldest_due"),
-        IdOrder::NewestFirst => sql_with_parts!("consumer/dead_letters/lock_newest_due"),
+        IdOrder::OldestFirst => sql_file!("consumer/dead_letters/lock_oldest_due"),
+        IdOrder::NewestFirst => sql_file!("consumer/dead_letters/lock_newest_due"),
     };
     let name = &client.consumer().name;
     let lock = statement!(text = text, name, partition, except, most, MOST_BYTES);

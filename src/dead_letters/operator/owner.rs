@@ -17,7 +17,7 @@ macro_rules! statement_for {
         }
     };
     (@file $prefix:literal, $name:literal) => {
-        $crate::postgres::client::parts::sql_with_parts!(concat!("dead_letters/operator/", $prefix, $name))
+        $crate::postgres::client::script::sql_file!(concat!("dead_letters/operator/", $prefix, $name))
     };
 }
 pub(super) use statement_for;

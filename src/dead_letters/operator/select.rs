@@ -22,7 +22,7 @@ use crate::{
         cause::{Cause, CauseCount},
         store::Values,
     },
-    postgres::client::{parts::sql_with_parts, script::sql_file, sql::FromJson},
+    postgres::client::{script::sql_file, sql::FromJson},
 };
 
 /// The dead letters that are listed at once. With content they are few, as payloads can be large.
@@ -193,7 +193,7 @@ pub async fn count_undecided(
 ) -> Result<BTreeMap<String, u64>, Error> {
     let mut counts = BTreeMap::new();
     if selection.leaves_out_undecided(operator, Change::Replay) {
-        let text = sql_with_parts!("dead_letters/operator/consumer_count_undecided");
+        let text = sql_file!("dead_letters/operator/consumer_count_undecided");
         for row in selection.query(operator, text, 0, None, &[]).await? {
             let count: i64 = row.try_get("count")?;
             counts.insert(row.try_get("error_code")?, count.cast_unsigned());

@@ -14,7 +14,7 @@ use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 use super::{Durability, StoreError, Values, begin, count_of, position_of};
 use crate::{
     core::dead_letter::messages::{DeadLetterCounts, DueDeadLetter, Poll, Polled, SlotOwner},
-    postgres::client::{parts::sql_with_parts, script::sql_file},
+    postgres::client::script::sql_file,
 };
 
 /// The most attempts that one poll begins.
@@ -233,12 +233,7 @@ async fn read_first_held(
         (&poll.tables.only, Type::TEXT),
         (&poll.tables.without, Type::TEXT_ARRAY),
     ];
-    name(
-        client,
-        sql_with_parts!("dead_letters/poll_first_held"),
-        values,
-    )
-    .await
+    name(client, sql_file!("dead_letters/poll_first_held"), values).await
 }
 
 async fn read_ignored(

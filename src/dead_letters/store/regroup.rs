@@ -7,10 +7,7 @@ use std::collections::HashMap;
 use tokio_postgres::{Client, types::Type};
 
 use super::{Durability, StoreError, Values, begin};
-use crate::{
-    core::dead_letter::messages::SlotOwner,
-    postgres::client::{parts::sql_with_parts, script::sql_file},
-};
+use crate::{core::dead_letter::messages::SlotOwner, postgres::client::script::sql_file};
 
 /// The dead letters that one transaction reads.
 const PAGE: usize = 2000;
@@ -67,7 +64,7 @@ impl Regrouping {
                 causes.push((first != id).then_some(first));
             }
         }
-        let text = sql_with_parts!("dead_letters/regroup");
+        let text = sql_file!("dead_letters/regroup");
         let values: Values = &[(&ids, Type::INT8_ARRAY), (&causes, Type::INT8_ARRAY)];
         transaction.execute_typed(text, values).await?;
         transaction.commit().await?;

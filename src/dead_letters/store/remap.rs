@@ -40,7 +40,7 @@ use crate::{
             stored::{KeptRow, Raw, SourceRow, headers_from_json},
         },
     },
-    postgres::client::{parts::sql_with_parts, script::sql_file, settings},
+    postgres::client::{script::sql_file, settings},
 };
 
 /// The time for reading the rows of stranded dead letters: for one of them or a page, and for a start.
@@ -172,7 +172,7 @@ impl Remapping {
         moved.allow(&transaction, bytes).await?;
         let statement = transaction
             .prepare_typed(
-                sql_with_parts!("dead_letters/readdress"),
+                sql_file!("dead_letters/readdress"),
                 &[Type::INT8, Type::TEXT, Type::BYTEA],
             )
             .await?;

@@ -17,7 +17,7 @@ use crate::{
         rule::Candidate,
         state::Status,
     },
-    postgres::client::{parts::sql_with_parts, script::sql_file},
+    postgres::client::script::sql_file,
 };
 
 /// Takes each key's dead letters in order. They are `replaying` from now on.
@@ -62,7 +62,7 @@ async fn lock_open(
     owner: &SlotOwner,
     take: &Take,
 ) -> Result<Vec<OpenOfKey>, Error> {
-    let text = sql_with_parts!("dead_letters/lock_first_of_keys");
+    let text = sql_file!("dead_letters/lock_first_of_keys");
     let topics: Vec<_> = take.keys.iter().map(|key| &key.topic).collect();
     let keys: Vec<_> = take.keys.iter().map(|key| &key.key).collect();
     let max_rows: Vec<_> = take.keys.iter().map(|key| key.max_rows as i64).collect();

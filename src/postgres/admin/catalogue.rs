@@ -10,7 +10,7 @@ use crate::{
     base::table_name::TableName,
     core::record::column_types::{Form, UUID},
     postgres::{
-        client::quote::ident,
+        client::{quote::ident, script::sql_file},
         outbox::{
             column::{SEQUENCE, is_version_7_default},
             contents::read,
@@ -114,7 +114,7 @@ pub async fn common_values(
 
 /// Returns how many of these numbers are OIDs of large objects.
 pub async fn count_large_objects(client: &Client, numbers: &[u32]) -> anyhow::Result<usize> {
-    let text = include_str!("../../../sql/queries/outbox/count_large_objects.sql");
+    let text = sql_file!("outbox/count_large_objects");
     let row = client
         .query_typed_one(text, &[(&numbers, Type::OID_ARRAY)])
         .await?;
@@ -123,7 +123,7 @@ pub async fn count_large_objects(client: &Client, numbers: &[u32]) -> anyhow::Re
 
 /// Returns a trigger that keeps the rows of this table from being deleted. `table` is its name in SQL.
 pub async fn refusing_trigger(client: &Client, table: &str) -> anyhow::Result<Option<String>> {
-    let text = include_str!("../../../sql/queries/outbox/refusing_trigger.sql");
+    let text = sql_file!("outbox/refusing_trigger");
     let rows = client.query_typed(text, &[(&table, Type::TEXT)]).await?;
     Ok(rows.first().map(|row| row.try_get("name")).transpose()?)
 }

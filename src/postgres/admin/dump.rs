@@ -8,7 +8,10 @@ use crate::{
         problem::Problem,
     },
     config::{Config, Delayed},
-    postgres::{client::error::explain, schema_version::OLDER_6},
+    postgres::{
+        client::{error::explain, script::sql_file},
+        schema_version::OLDER_6,
+    },
 };
 
 /// Returns a warning with the missing grants if the database's owner cannot dump walpost's objects.
@@ -21,7 +24,7 @@ pub async fn owner_warning(client: &Client, config: &Config) -> anyhow::Result<O
         (&schemas as _, Type::TEXT_ARRAY),
         (&names as _, Type::TEXT_ARRAY),
     ];
-    let text = include_str!("../../../sql/queries/dump_grant.sql");
+    let text = sql_file!("dump_grant");
     let rows = client.query_typed(text, &values).await.map_err(explain)?;
     let Some(row) = rows.first() else {
         return Ok(None);

@@ -122,17 +122,17 @@ pub async fn for_publisher(
         true => "table_owner".to_owned(),
         false => owners.join(", "),
     };
-    let fill = |text: &str| {
-        let filled = text
-            .replace("{owner}", &owners)
-            .replace("{role}", &ident(&conninfo.user))
-            .replace("{database}", &ident(&conninfo.database))
-            .replace("{schema}", &schemas.join(", "))
-            .replace("{table}", &names.listed());
-        filled.trim_end().to_owned()
-    };
-    let roles = fill(include_str!("../../../sql/templates/roles.sql"));
-    let mut parts = vec![(Runner::Dba, format!("-- Role and schema.\n{roles}"))];
+    let roles = format!(
+        include_str!("../../../sql/templates/roles.sql"),
+        owner = owners,
+        role = ident(&conninfo.user),
+        database = ident(&conninfo.database),
+        table = names.listed()
+    );
+    let mut parts = vec![(
+        Runner::Dba,
+        format!("-- Role and schema.\n{}", roles.trim_end()),
+    )];
     if let Some(level) = &server.wal_level {
         let text = format!(
             "-- wal_level is {level}. After this statement, restart the server:\nALTER SYSTEM SET wal_level = 'logical';"
@@ -146,7 +146,13 @@ pub async fn for_publisher(
             repeatable::new_table(&mapping.table, &statements),
         ));
     }
-    let mut grants = fill(include_str!("../../../sql/templates/table-grants.sql"));
+    let grants = format!(
+        include_str!("../../../sql/templates/table-grants.sql"),
+        role = ident(&conninfo.user),
+        schema = schemas.join(", "),
+        table = names.listed()
+    );
+    let mut grants = grants.trim_end().to_owned();
     for mapping in mappings(config)?.iter() {
         grants += &format!("\n{}", application_grants(mapping));
     }
@@ -215,11 +221,13 @@ fn application_grants(mapping: &Mapping) -> String {
         Preset::Walpost => "seq",
         Preset::Debezium => "id",
     };
-    let text = include_str!("../../../sql/templates/application-grants.sql");
-    text.trim_end()
-        .replace("{key}", key)
-        .replace("{schema}", &ident(&mapping.table.schema))
-        .replace("{table}", &table(&mapping.table))
+    let text = format!(
+        include_str!("../../../sql/templates/application-grants.sql"),
+        key = key,
+        schema = ident(&mapping.table.schema),
+        table = table(&mapping.table)
+    );
+    text.trim_end().to_owned()
 }
 
 /// Returns the script for a database that only has consumers, which needs no replication.

@@ -7,6 +7,7 @@ use crate::postgres::{
     client::{
         conninfo::ConnInfo,
         error::explain,
+        script::sql_file,
         sql::{self, FromJson},
     },
     slot::facts::Names,
@@ -79,7 +80,7 @@ impl ServerSettings {
         client: &Client,
         names: &Names,
     ) -> Result<ServerSettings, tokio_postgres::Error> {
-        let text = include_str!("../../../sql/queries/server-settings.sql");
+        let text = sql_file!("server-settings");
         let (schemas, tables) = names.schemas_and_tables();
         let rows = client
             .query_typed(

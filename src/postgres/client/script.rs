@@ -1,57 +1,56 @@
-//! Statements from `sql/queries/` that must run as one transaction, in one round trip.
+//! How the statements of `sql/queries/` are read, and get their values.
 //!
-//! The server runs all statements of one simple query in one transaction, and never waits for the
-//! client in between. So no lock outlasts a connection that falls silent, as it would after a `BEGIN`.
+//! A value is a parameter, `$1`, where that is possible. Otherwise the file has a *hole*, a name in braces such as `{table}`,
+//! and `format!` fills it: `format!(sql_file!("floor/find"), is_valid = …)`. So a hole without a value fails the build, as does
+//! a value without a hole. A value is never searched for holes. A file with holes doubles its other braces.
 //!
-//! A simple query has no parameters. A file therefore names its values as psql does, `:'slot'`, and
-//! each is replaced by a quoted literal or NULL. Text that was put in is never searched again, so a
-//! value cannot become SQL.
+//! The caller quotes each name and value. [`script!`] does that itself.
 
 use tokio_postgres::{Client, Error, SimpleQueryMessage, SimpleQueryRow};
 
 use super::quote::literal;
 use crate::core::wal::position::Lsn;
 
-/// Returns the text of a file in `sql/queries/`.
+/// Returns the text of a file in `sql/queries/`. `sql/build.rs` has added its parts, and removed its comments.
 macro_rules! sql_file {
     ($name:expr) => {
-        include_str!(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/sql/queries/",
-            $name,
-            ".sql"
-        ))
+        include_str!(concat!(env!("OUT_DIR"), "/queries/", $name, ".sql"))
     };
 }
 
-/// Makes a [`Script`] of a file in `sql/queries/` and its values: `script!("slot/halt", epoch = 7)`.
-macro_rules! script {
-    ($file:literal $(, $name:ident = $value:expr)* $(,)?) => {{
-        use $crate::postgres::client::script::{Script, sql_file};
-        Script::new(
-            sql_file!($file),
-            &[$((stringify!($name), $crate::postgres::client::script::ToLiteral::to_literal(&$value))),*],
+/// Fills a file's holes from the values after the list, and from the listed fields of `$holes`. The file need not use those fields.
+macro_rules! sql_for_table {
+    ($file:expr, $holes:expr, [$($field:ident)*] $(, $hole:ident = $sql:expr)*) => {{
+        let holes = &$holes;
+        format!(
+            // A precision of 0 prints nothing, but counts as a use.
+            concat!($crate::postgres::client::script::sql_file!($file), $("{", stringify!($field), ":.0}"),*),
+            $($hole = $sql,)*
+            $($field = holes.$field,)*
         )
     }};
 }
-pub(crate) use {script, sql_file};
 
+/// Makes a [`Script`] of a file, and fills each hole with a quoted literal or NULL: `script!("slot/lift_halt", slot = name)`.
+macro_rules! script {
+    ($file:literal $(, $hole:ident = $value:expr)* $(,)?) => {
+        $crate::postgres::client::script::Script::new(format!(
+            $crate::postgres::client::script::sql_file!($file),
+            $($hole = $crate::postgres::client::script::ToLiteral::to_literal(&$value)),*
+        ))
+    };
+}
+pub(crate) use {script, sql_file, sql_for_table};
+
+/// Statements that run as one transaction, in one round trip.
+///
+/// The server runs all statements of one simple query in one transaction, and never waits for the client in between. So no lock
+/// outlasts a connection that falls silent, as it would after a `BEGIN`. But a simple query has no parameters.
 #[derive(Default)]
 pub struct Script(String);
 
 impl Script {
-    /// `values`: names and literals. Comment lines are left out.
-    pub fn new(file: &str, values: &[(&str, String)]) -> Script {
-        let lines = file.lines().map(str::trim_start);
-        let code = Vec::from_iter(lines.filter(|line| !line.starts_with("--"))).join("\n");
-        let mut parts = code.trim().split(":'");
-        let mut text = parts.next().unwrap_or_default().to_owned();
-        for part in parts {
-            let (name, rest) = part.split_once('\'').expect("a name ends with a quote");
-            let value = values.iter().find(|(known, _)| *known == name);
-            text += &value.unwrap_or_else(|| panic!("{name} has no value")).1;
-            text += rest;
-        }
+    pub fn new(text: String) -> Script {
         Script(text + ";\n")
     }
 
@@ -115,19 +114,30 @@ impl<T: ToLiteral> ToLiteral for [T] {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     #[test]
     fn a_value_stays_text_whatever_it_contains() {
-        let file = "-- Reads :'a'.\nSELECT :'a'::text,\n  :'b', :'c'::text[]\n";
-        let values = [
-            ("a", "';\n-- :'b'".to_literal()),
-            ("b", None::<i64>.to_literal()),
-            ("c", ["x", "y"].to_literal()),
-        ];
-        assert_eq!(
-            Script::new(file, &values).text(),
-            "SELECT ''';\n-- :''b'''::text,\nNULL, ARRAY['x', 'y']::text[];\n"
+        let script = script!(
+            "slot/halt",
+            slot = "';\n-- {epoch}",
+            epoch = None::<i64>,
+            reason = ["x", "y"][..]
         );
+        let end = "ARRAY['x', 'y']::text)\nWHERE slot = ''';\n-- {epoch}' AND epoch = NULL AND halted IS NULL;\n";
+        assert!(script.text().ends_with(end), "{}", script.text());
+    }
+
+    #[test]
+    fn a_hole_in_a_comment_is_not_filled_and_unused_fields_add_nothing() {
+        struct Holes {
+            table: &'static str,
+            oid: &'static str,
+        }
+        let holes = Holes {
+            table: "t",
+            oid: "7",
+        };
+        let text =
+            sql_for_table!("cleanup/coverage/has_rows", holes, [table oid], rows = "{table}");
+        assert_eq!(text, "SELECT FROM t WHERE {table} LIMIT 1");
     }
 }

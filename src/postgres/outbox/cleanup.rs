@@ -35,7 +35,7 @@ pub use self::{
 };
 use self::{
     hold::Hold,
-    statement::{query, statement, table_holes},
+    statement::{TableHoles, cleanup_sql, query, table_holes},
 };
 use super::{read::ReadError, read_only, reader::Reader};
 use crate::{
@@ -45,8 +45,8 @@ use crate::{
     postgres::{
         client::{
             error::{OUR_ROLE, explain, row_security_fix},
+            script::sql_file,
             settings,
-            template::{Hole, Template},
         },
         slot::tables::no_table,
     },
@@ -109,13 +109,13 @@ pub struct Cleaner {
     oid: u32,
     /// The column with the events' ids.
     event_id: Option<String>,
-    holes: Vec<Hole>,
+    holes: TableHoles,
 }
 
 impl Size {
     /// Returns the server's estimate of a table's size.
     pub async fn estimate(reader: &Reader) -> anyhow::Result<Size> {
-        let estimate = statement!("report/estimate_size");
+        let estimate = sql_file!("cleanup/report/estimate_size");
         let rows = query_about(reader.client(), estimate, &reader.table().quoted()).await?;
         Ok(Size {
             rows: number(&rows[0], "rows")?,
@@ -158,14 +158,14 @@ impl Cleaner {
 
     /// Takes the table's clean-up lock. Returns `false` if another process has it.
     pub async fn try_lock(&self) -> anyhow::Result<bool> {
-        let rows = query_about(self.client(), statement!("pass/lock"), &self.name()).await?;
+        let rows = query_about(self.client(), sql_file!("cleanup/pass/lock"), &self.name()).await?;
         Ok(rows[0].try_get("is_locked")?)
     }
 
     /// Releases the locks of all cleaners that share the connection.
     pub async fn unlock_all(&self) -> anyhow::Result<()> {
-        let text = statement!("pass/unlock_all").text();
-        self.client().batch_execute(&text).await.map_err(explain)
+        let text = sql_file!("cleanup/pass/unlock_all");
+        self.client().batch_execute(text).await.map_err(explain)
     }
 
     /// Goes through the table once, and deletes in batches. It calls `pace` before each. `slot` is the caller's own.
@@ -212,13 +212,13 @@ impl Cleaner {
     /// Returns when the last successful pass ended, in seconds since 1970. The first call starts the clock.
     pub async fn last_success(&self) -> anyhow::Result<i64> {
         query!(self, "report/start_clock").await?;
-        let row = self.query_one(statement!("report/read_last_success"));
+        let row = self.query_one(cleanup_sql!(self, "report/read_last_success"));
         Ok(row.await?.try_get("seconds")?)
     }
 
     /// Returns where the table's slots stood `keep` ago, the one that is furthest behind first.
     pub async fn slot_positions(&self) -> anyhow::Result<Vec<SlotPosition>> {
-        let text = self.text(statement!("report/read_slot_positions"));
+        let text = cleanup_sql!(self, "report/read_slot_positions");
         let rows = self.client().query_typed(&text, &[]).await;
         let position = |row: &Row| {
             let lsn: Option<&str> = row.try_get("lsn")?;
@@ -252,18 +252,12 @@ impl Cleaner {
         self.reader.table().quoted()
     }
 
-    /// Returns a statement's text for this table.
-    fn text(&self, statement: Template) -> String {
-        statement.text_with(&self.holes)
-    }
-
-    async fn query(&self, statement: Template) -> anyhow::Result<Vec<Row>> {
-        let rows = self.client().query_typed(&self.text(statement), &[]).await;
+    async fn query(&self, text: String) -> anyhow::Result<Vec<Row>> {
+        let rows = self.client().query_typed(&text, &[]).await;
         rows.map_err(|error| self.explain(error))
     }
 
-    async fn query_one(&self, statement: Template) -> anyhow::Result<Row> {
-        let text = self.text(statement);
+    async fn query_one(&self, text: String) -> anyhow::Result<Row> {
         let row = self.client().query_typed_one(&text, &[]).await;
         row.map_err(|error| self.explain(error))
     }
@@ -305,7 +299,7 @@ impl Cleaner {
 
 /// Describes a foreign key that refers to table `name`. A DELETE could change the other table through it.
 pub async fn find_foreign_key(client: &Client, name: &str) -> anyhow::Result<Option<Problem>> {
-    let rows = query_about(client, statement!("pass/find_foreign_key"), name).await?;
+    let rows = query_about(client, sql_file!("cleanup/pass/find_foreign_key"), name).await?;
     let Some(row) = rows.first() else {
         return Ok(None);
     };
@@ -321,13 +315,8 @@ pub async fn find_foreign_key(client: &Client, name: &str) -> anyhow::Result<Opt
 }
 
 /// Runs a statement whose only parameter is the name of a table.
-async fn query_about(
-    client: &Client,
-    statement: Template,
-    table: &str,
-) -> anyhow::Result<Vec<Row>> {
-    let text = statement.text();
-    let rows = client.query_typed(&text, &[(&table, Type::TEXT)]).await;
+async fn query_about(client: &Client, text: &str, table: &str) -> anyhow::Result<Vec<Row>> {
+    let rows = client.query_typed(text, &[(&table, Type::TEXT)]).await;
     rows.map_err(explain)
 }
 

@@ -39,7 +39,6 @@ use crate::{
             predicate::{Predicate, predicate},
             quote::literal,
             script::{ToLiteral, sql_file},
-            template::Template,
         },
         slot::{
             backfill::Wanted,
@@ -109,16 +108,14 @@ async fn values_within(
     let Some(above) = bound.above.as_deref().filter(|_| is_of_column) else {
         return Ok(None);
     };
-    let comparison = Template {
-        file: sql_file!("doubtful/begins_above_bound"),
-        holes: vec![
-            ("table", reader.table().source()),
-            ("order_by", order_by.quoted()),
-            ("first", first.to_literal()),
-            ("above", literal(above)),
-        ],
-    };
-    let rows = match reader.query("", &comparison.text()).await {
+    let comparison = format!(
+        sql_file!("doubtful/begins_above_bound"),
+        table = reader.table().source(),
+        order_by = order_by.quoted(),
+        first = first.to_literal(),
+        above = literal(above)
+    );
+    let rows = match reader.query("", &comparison).await {
         Err(ReadError::Sql(error)) if is_refusal(&error) => return Ok(None),
         rows => rows?,
     };
@@ -175,25 +172,20 @@ pub async fn old_rows(reader: &Reader, slot: &str) -> anyhow::Result<Predicate> 
 
 /// Selects the rows that this transaction or a later one has inserted after its call of `walpost.quiet()`.
 pub fn quiet_rows(since_xid: u64) -> Predicate {
-    let condition = Template {
-        file: sql_file!("doubtful/is_quiet_row"),
-        holes: vec![
-            ("calls", quiet_calls(since_xid)),
-            ("writer", full_xid("xmin")),
-        ],
-    };
-    Predicate::sql(condition.text())
+    let condition = format!(
+        sql_file!("doubtful/is_quiet_row"),
+        calls = quiet_calls(since_xid),
+        writer = full_xid("xmin")
+    );
+    Predicate::sql(condition)
 }
 
 fn quiet_calls(since_xid: u64) -> String {
-    let calls = Template {
-        file: sql_file!("doubtful/quiet_calls"),
-        holes: vec![
-            ("since_xid", since_xid.to_string()),
-            ("writer", full_xid("q.xmin")),
-        ],
-    };
-    calls.text()
+    format!(
+        sql_file!("doubtful/quiet_calls"),
+        since_xid = since_xid,
+        writer = full_xid("q.xmin")
+    )
 }
 
 /// Returns the first transaction of the gap, if the backfill is for nothing else.
@@ -237,11 +229,11 @@ async fn unless_marked(reader: &Reader, rows: Predicate) -> anyhow::Result<Predi
     if found.map_err(explain)?.is_empty() {
         return Ok(rows);
     }
-    let is_marked = Template {
-        file: sql_file!("doubtful/is_marked_row"),
-        holes: vec![("writer", full_xid("xmin"))],
-    };
-    Ok(rows.and(Predicate::sql(is_marked.text()).complement()))
+    let is_marked = format!(
+        sql_file!("doubtful/is_marked_row"),
+        writer = full_xid("xmin")
+    );
+    Ok(rows.and(Predicate::sql(is_marked).complement()))
 }
 
 fn explain_records(error: tokio_postgres::Error) -> anyhow::Error {

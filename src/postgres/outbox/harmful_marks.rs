@@ -15,7 +15,7 @@ use super::{read::ReadError, reader::Reader};
 use crate::{
     base::error::{Exit, Stop},
     core::record::path::column_of,
-    postgres::client::{error::explain, quote::ident},
+    postgres::client::{error::explain, quote::ident, script::sql_file},
     stop,
 };
 
@@ -121,7 +121,7 @@ async fn guarded_columns(reader: &Reader) -> anyhow::Result<Vec<Guarded>> {
     let (table, mapping) = (reader.table(), &reader.shape().mapping);
     let exists = |name: &str| table.base_type(name).is_some();
     let mapped = Vec::from_iter(mapping.all_columns().map(|name| column_of(name, exists)));
-    let text = include_str!("../../../sql/queries/outbox/guarded_columns.sql");
+    let text = sql_file!("outbox/guarded_columns");
     let parameters = [
         (&table.oid as _, Type::OID),
         (&mapped as _, Type::TEXT_ARRAY),

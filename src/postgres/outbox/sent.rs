@@ -22,14 +22,15 @@
 //! Kafka acknowledges rows 7 and 9, and refuses row 8, which becomes a dead letter. All three get entries. A round marks rows 7 and 9,
 //! and keeps the entry of row 8 until its dead letter is closed. An operator then sets row 7 back, which makes it a stray.
 
-/// Returns a file of `sql/queries/marking/` with the marker's holes filled, and these further ones.
-macro_rules! statement {
+/// Returns a file of `sql/queries/marking/`, filled from the marker's [`TableHoles`] and these further values.
+macro_rules! marking_sql {
     ($marker:expr, $file:literal $(, $hole:ident = $sql:expr)* $(,)?) => {
-        $crate::postgres::client::template::Template {
-            file: $crate::postgres::client::script::sql_file!(concat!("marking/", $file)),
-            holes: vec![$((stringify!($hole), $sql.to_string())),*],
-        }
-        .text_with(&$marker.holes())
+        $crate::postgres::client::script::sql_for_table!(
+            concat!("marking/", $file),
+            $marker.holes(),
+            [table oid outbox order_by order_text id_text order_column id_column unsent is_event]
+            $(, $hole = $sql)*
+        )
     };
 }
 
@@ -58,7 +59,6 @@ use crate::{
             error::{explain, sqlstates, without_data},
             predicate::Predicate,
             quote::{ident, literal},
-            template::Hole,
         },
         slot::horizon::full_xid,
     },
@@ -67,6 +67,20 @@ use crate::{
 
 /// Until the next vacuum, an index keeps an entry for each marked row. Only a plain index scan learns to skip those.
 const READ_SETTINGS: &str = "SET LOCAL enable_bitmapscan = off";
+
+/// The SQL of the holes that `sql/queries/marking/README.md` describes.
+struct TableHoles {
+    table: String,
+    oid: String,
+    outbox: String,
+    order_by: String,
+    order_text: String,
+    id_text: String,
+    order_column: String,
+    id_column: String,
+    unsent: String,
+    is_event: String,
+}
 
 /// The statements that mark the rows of one table.
 #[derive(Clone, Copy)]
@@ -101,8 +115,7 @@ impl<'a> Marker<'a> {
         UnsentCoverage { marker: self }
     }
 
-    /// Returns the holes that `sql/queries/marking/README.md` describes.
-    fn holes(&self) -> [Hole; 10] {
+    fn holes(&self) -> TableHoles {
         let (table, mapping) = (self.reader.table(), &self.reader.shape().mapping);
         // An entry has the text that the stream gave it. For some types a cast gives another, but `format` does not.
         let as_text = |column: &str| {
@@ -113,21 +126,18 @@ impl<'a> Marker<'a> {
         };
         let events_of_all_shards = Predicate::optional(mapping.table_condition.as_deref());
         let id_name = mapping.column(Role::EventId).unwrap_or_default();
-        [
-            ("table", table.source()),
-            ("oid", self.oid.to_string()),
-            ("outbox", literal(&table.name.to_string())),
-            ("order_by", self.order_by()),
-            ("order_text", as_text(&mapping.order_by)),
-            (
-                "id_text",
-                self.id_column().map_or("''::text".into(), as_text),
-            ),
-            ("order_column", literal(&mapping.order_by)),
-            ("id_column", literal(id_name)),
-            ("unsent", self.unsent.to_owned()),
-            ("is_event", events_of_all_shards.to_string()),
-        ]
+        TableHoles {
+            table: table.source(),
+            oid: self.oid.to_string(),
+            outbox: literal(&table.name.to_string()),
+            order_by: self.order_by(),
+            order_text: as_text(&mapping.order_by),
+            id_text: self.id_column().map_or("''::text".into(), as_text),
+            order_column: literal(&mapping.order_by),
+            id_column: literal(id_name),
+            unsent: self.unsent.to_owned(),
+            is_event: events_of_all_shards.to_string(),
+        }
     }
 
     /// `None`: the table has no event ids, or has them inside JSON.
@@ -137,11 +147,11 @@ impl<'a> Marker<'a> {
     }
 
     fn has_groups(&self) -> String {
-        statement!(self, "has_groups")
+        marking_sql!(self, "has_groups")
     }
 
     fn is_in_all_groups(&self) -> String {
-        statement!(
+        marking_sql!(
             self,
             "is_in_all_groups",
             writer = full_xid("xmin"),

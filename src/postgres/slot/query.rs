@@ -350,15 +350,17 @@ fn query(variant: &QueryVariant) -> String {
     } else {
         "NULL"
     };
-    include_str!("../../../sql/queries/facts.sql")
-        .replace("{timeline}", TIMELINE)
-        .replace("{wal_lsn}", wal_lsn)
-        .replace("{filter}", filter)
-        .replace("{columns}", columns)
-        .replace("{schemas}", schemas)
-        .replace("{generated}", generated)
-        .replace("{attached}", attached)
-        .replace("{version}", &version)
-        .replace("{backfill}", backfill)
-        .replace("{record}", &record)
+    format!(
+        sql_file!("facts"),
+        timeline = TIMELINE,
+        wal_lsn = wal_lsn,
+        filter = filter,
+        columns = columns,
+        schemas = schemas,
+        generated = generated,
+        attached = attached,
+        version = version,
+        backfill = backfill,
+        record = record
+    )
 }

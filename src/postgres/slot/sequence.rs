@@ -29,7 +29,10 @@ pub async fn provide(client: &Client, new_slot: Option<&str>) -> anyhow::Result<
     );
     for row in client.query_typed(&text, &[]).await.map_err(explain)? {
         let name = position::sequence(row.try_get(0)?);
-        let text = include_str!("../../../sql/templates/sequence.sql").replace("{name}", &name);
+        let text = format!(
+            include_str!("../../../sql/templates/sequence.sql"),
+            name = name
+        );
         match client.batch_execute(&text).await {
             // Publishing works without the sequence, and `run` and `check` name the fix.
             Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {}

@@ -145,7 +145,7 @@ impl<'a> SlotStore<'a> {
 
     // Transitions of commands.
 
-    /// Marks the slot as half made. The backfills are requested with that, so that the next `init` or
+    /// Records the slot as half made. The backfills are requested with that, so that the next `init` or
     /// `recover` goes on with them whatever ends this one. `None` leaves the requests as they are.
     pub async fn begin_creation(
         self,

@@ -24,8 +24,7 @@ use crate::{
 /// The server's timeline, as SQL. Aurora has no `pg_walfile_name`, so it is read from the control
 /// file. A promotion writes the new timeline there as the end of recovery, and the next checkpoint
 /// moves it to its own field: read in this order, it is always in one of them.
-pub const TIMELINE: &str = "greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, \
-    (pg_catalog.pg_control_checkpoint()).timeline_id)";
+pub const TIMELINE: &str = sql_file!("parts/timeline");
 
 /// The starts of the server at which its WAL may have gone back without a new timeline.
 #[derive(Clone, Debug, Deserialize)]

@@ -174,10 +174,6 @@ fn plans_without_statistics_search_by_the_key_on_every_version() {
     let scene = Scene::new();
     scene.ready(1);
     let sql = &scene.sql;
-    let file = |name: &str| {
-        let root = env!("CARGO_MANIFEST_DIR");
-        fs::read_to_string(format!("{root}/sql/queries/{name}.sql")).unwrap()
-    };
     // The statement, the types of its parameters, and the indexes that it may use.
     #[rustfmt::skip]
     let statements = [
@@ -203,8 +199,8 @@ fn plans_without_statistics_search_by_the_key_on_every_version() {
              SELECT 'c', id, 0, n, n::text::bytea, '[]', now(), 'pending', 'version_gap', n FROM e"
         ));
         for (name, types, indexes) in statements {
-            let due = file("parts/due_dead_letters");
-            let text = file(&format!("consumer/{name}")).replace("{due_dead_letters}", &due);
+            let file = format!("{}/queries/consumer/{name}.sql", env!("OUT_DIR"));
+            let text = fs::read_to_string(file).unwrap();
             let nulls = Vec::from_iter(types.split(',').map(|_| "NULL")).join(", ");
             sql.run(&format!("PREPARE probe ({types}) AS {text}"));
             let plan = sql

@@ -1,5 +1,5 @@
 -- Whether a partition has a dead letter that is due for a retry.
 -- $1 consumer, $2 partition, $3 ids to leave out
 SELECT EXISTS (SELECT
-  {due_dead_letters}
+  \include parts/due_dead_letters.sql
 ) AS is_due

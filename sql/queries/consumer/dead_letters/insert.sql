@@ -23,14 +23,7 @@ FROM (SELECT (
   -- The first open dead letter of the aggregate is locked. After partitions were added, another worker may be
   -- about to close it, and would not release a row that it cannot see yet.
   SELECT d.id
-  -- shared: first holding dead letter
-  FROM walpost.consumer_dead_letter d
-  -- With = on the consumer, the primary key would have the wanted order too, and its scan reads all dead letters.
-  WHERE d.consumer = ANY ((SELECT ARRAY[$1])::text[]) AND pg_catalog.sha256(d.key) = pg_catalog.sha256(e.key)
-    AND d.key = e.key AND coalesce(d.scope = e.scope, true) AND d.error_code IS DISTINCT FROM 'version_gap' AND d.holds_key
-    AND d.status IN ('pending', 'replaying', 'held', 'dead') /* open */
-  ORDER BY d.consumer, d.id LIMIT 1
-  -- end
+  \include parts/first_holding_dead_letter.sql
   FOR SHARE
 ) AS id FROM (SELECT $9, $5) AS e (key, scope) OFFSET 0) AS first
 ON CONFLICT (consumer, event_id) DO NOTHING

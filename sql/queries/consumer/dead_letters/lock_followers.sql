@@ -37,11 +37,7 @@ WITH behind AS MATERIALIZED (
     )) AS f
 )
 SELECT b.head,
-  -- shared: columns for a retry
-  d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
-  (extract(epoch FROM d.record_at) * 1000)::bigint AS at,
-  d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted, d.may_lack_version
-  -- end
+  \include parts/columns_for_a_retry.sql
 FROM (SELECT *, pg_catalog.sum(bytes) OVER (ORDER BY head, version, id) AS total FROM behind WHERE may_run) AS b,
   LATERAL (SELECT * FROM walpost.consumer_dead_letter WHERE id = b.id OFFSET 0 FOR UPDATE) AS d
 WHERE b.total <= $3 AND d.status IN ('pending', 'replaying', 'held', 'dead') /* open */

@@ -3,7 +3,7 @@
 WITH due AS (
   -- These functions give the size without reading the value.
   SELECT d.id, coalesce(pg_catalog.octet_length(d.value), 0) + pg_catalog.pg_column_size(d.headers) AS bytes
-  {due_dead_letters}
+  \include parts/due_dead_letters.sql
   ORDER BY d.id LIMIT $4 FOR UPDATE SKIP LOCKED
 ), taken AS (
   UPDATE walpost.consumer_dead_letter d SET status = 'replaying' /* after Due */,
@@ -14,10 +14,6 @@ WITH due AS (
   RETURNING
     -- An operator's last action on an open dead letter can only be a replay.
     extract(epoch FROM pg_catalog.clock_timestamp() - d.acted_at)::pg_catalog.float8 AS seconds_since_replay,
-    -- shared: columns for a retry
-    d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
-    (extract(epoch FROM d.record_at) * 1000)::bigint AS at,
-    d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted, d.may_lack_version
-    -- end
+    \include parts/columns_for_a_retry.sql
 )
 SELECT * FROM taken ORDER BY id

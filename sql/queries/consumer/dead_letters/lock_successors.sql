@@ -19,8 +19,4 @@ SET status = 'replaying' /* after Release */, replaying_since = pg_catalog.clock
 -- No partial index matches this form of the condition, so the primary key is used.
 WHERE d.id = ANY (ARRAY(SELECT id FROM successor)) AND d.status IS NOT DISTINCT FROM 'held'
 RETURNING (SELECT pg_catalog.max(s.predecessor) FROM successor s WHERE s.id = d.id) AS predecessor,
-  -- shared: columns for a retry
-  d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
-  (extract(epoch FROM d.record_at) * 1000)::bigint AS at,
-  d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted, d.may_lack_version
-  -- end
+  \include parts/columns_for_a_retry.sql

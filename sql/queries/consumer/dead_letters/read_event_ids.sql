@@ -9,9 +9,7 @@ FROM (
     OVER (ORDER BY id ROWS UNBOUNDED PRECEDING EXCLUDE CURRENT ROW) AS bytes_before
   FROM (
     SELECT id, coalesce(shared_id, event_id) AS event_id, headers, CASE WHEN $6 THEN value END AS value, scope,
-      -- shared: key hash
-      ('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(key), 1, 4), 'hex'))::bit(32)::integer
-      -- end
+      \include parts/key_hash.sql
       AS key_hash
     FROM walpost.consumer_dead_letter
     WHERE consumer = $1 AND partition = $2 AND status IN ('pending', 'replaying', 'held', 'dead') /* open */ AND id > $4

@@ -7,9 +7,7 @@ WHERE id = (
   WHERE consumer = $1 AND status IN ('pending', 'replaying', 'held', 'dead') /* open */
     AND error_code IS NOT NULL AND error_code IS DISTINCT FROM 'version_gap' AND acted_at IS NULL
   ORDER BY $3 AND
-    -- shared: needs decision
-    coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
-    -- end
+    \include parts/needs_decision.sql
     , id DESC
   LIMIT 1)
 RETURNING id, error_code

@@ -10,9 +10,7 @@ FROM pg_catalog.unnest($2) AS wanted
   LEFT JOIN LATERAL (
     SELECT id, partition, "offset", scope, record_at, status, error_code,
       coalesce(emptied_key_hash,
-        -- shared: key hash
-        ('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(key), 1, 4), 'hex'))::bit(32)::integer
-        -- end
+        \include parts/key_hash.sql
       ) AS key_hash
     FROM walpost.consumer_dead_letter
     -- Most consumers have no dead letter, so one probe saves one for each name.

@@ -27,14 +27,7 @@ FROM (
   SELECT pg_catalog.array_agg(e.key) AS keys, pg_catalog.array_agg(first.scope) AS scopes
   FROM ROWS FROM (pg_catalog.unnest($4), pg_catalog.unnest($5)) AS e (key, scope), LATERAL (
     SELECT d.scope
-    -- shared: first holding dead letter
-    FROM walpost.consumer_dead_letter d
-    -- With = on the consumer, the primary key would have the wanted order too, and its scan reads all dead letters.
-    WHERE d.consumer = ANY ((SELECT ARRAY[$1])::text[]) AND pg_catalog.sha256(d.key) = pg_catalog.sha256(e.key)
-      AND d.key = e.key AND coalesce(d.scope = e.scope, true) AND d.error_code IS DISTINCT FROM 'version_gap' AND d.holds_key
-      AND d.status IN ('pending', 'replaying', 'held', 'dead') /* open */
-    ORDER BY d.consumer, d.id LIMIT 1
-    -- end
+    \include parts/first_holding_dead_letter.sql
   ) AS first
   WHERE (SELECT may_exist FROM letters)
 ) AS held

@@ -13,9 +13,7 @@ FROM (
 ) AS i FULL JOIN (
   SELECT event_id, scope,
     coalesce(emptied_key_hash,
-      -- shared: key hash
-      ('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(key), 1, 4), 'hex'))::bit(32)::integer
-      -- end
+      \include parts/key_hash.sql
     ) AS key_hash, partition, "offset"
   FROM pg_catalog.unnest($2) AS wanted, LATERAL (
     SELECT * FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = wanted LIMIT 1) AS found

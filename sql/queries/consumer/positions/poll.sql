@@ -11,13 +11,5 @@ WITH RECURSIVE p AS (
     WHERE o.consumer = p.consumer AND o.partition < p.partition ORDER BY o.partition DESC LIMIT 1) AS previous
 )
 SELECT p.number, p.partition, p.token, (extract(epoch FROM p.forgotten) * 1000)::bigint AS forgotten,
-  -- shared: may have due
-  (SELECT d.id FROM walpost.consumer_dead_letter d
-    WHERE d.consumer = p.consumer AND d.partition BETWEEN p.partition AND p.partition
-      AND d.status IN ('pending', 'replaying') /* scheduled */
-      AND (d.status = 'replaying' OR d.next_retry_at <= pg_catalog.clock_timestamp())
-    -- The primary key lacks this order. With = or EXISTS the planner could expect an early match, and read all rows.
-    ORDER BY d.partition, d.id LIMIT 1
-  ) IS NOT NULL AS may_have_due
-  -- end
+  \include parts/may_have_due.sql
 FROM p WHERE p.token IS NOT NULL

@@ -1,15 +1,7 @@
 -- Reads what lock.sql does, without a lock. Returns no row if the partition's fencing token has changed.
 -- $1 consumer, $2 partition, $3 token, $4 the row's last known address, $5 whether to look for due dead letters
 SELECT p.address, (extract(epoch FROM p.forgotten) * 1000)::bigint AS forgotten, $5 AND
-  -- shared: may have due
-  (SELECT d.id FROM walpost.consumer_dead_letter d
-    WHERE d.consumer = p.consumer AND d.partition BETWEEN p.partition AND p.partition
-      AND d.status IN ('pending', 'replaying') /* scheduled */
-      AND (d.status = 'replaying' OR d.next_retry_at <= pg_catalog.clock_timestamp())
-    -- The primary key lacks this order. With = or EXISTS the planner could expect an early match, and read all rows.
-    ORDER BY d.partition, d.id LIMIT 1
-  ) IS NOT NULL AS may_have_due
-  -- end
+  \include parts/may_have_due.sql
 FROM (
   -- No index serves this form of the comparison, so the row is read by its address.
   SELECT * FROM (SELECT ctid AS address, consumer, partition, forgotten FROM walpost.consumer_position

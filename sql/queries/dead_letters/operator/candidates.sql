@@ -1,14 +1,10 @@
 -- Names the selected dead letters for an action.
 -- $13 those are left out whose replay needs a decision
 SELECT l.id, l.event_id, l.status,
-  -- shared: never failed
-  coalesce(status = 'held' OR error_code = 'version_gap' OR status = 'replaying' AND error_class IS NULL, false)
-  -- end
+  \include parts/never_failed.sql
   AS has_never_failed
 FROM walpost.dead_letter l
 WHERE NOT ($13 AND status IN ('pending', 'dead') /* allows Replay */ AND
-    -- shared: needs decision
-    coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
-    -- end
+    \include parts/needs_decision.sql
   ) AND
-  {selection}
+  \include parts/selection.sql

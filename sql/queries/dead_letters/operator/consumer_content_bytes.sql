@@ -4,8 +4,8 @@ FROM (
   SELECT coalesce(pg_catalog.octet_length(l.payload), 0)::bigint + coalesce(pg_catalog.octet_length(l.key), 0)
     + coalesce(pg_catalog.octet_length(l.raw::text), 0) AS bytes
   FROM (
-    {consumer_dead_letters}
+    \include parts/consumer_dead_letters.sql
   ) l
   WHERE
-    {selection}
+    \include parts/selection.sql
 ) selected

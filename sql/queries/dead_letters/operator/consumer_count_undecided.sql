@@ -2,15 +2,13 @@
 SELECT error_code, pg_catalog.count(*) AS count
 FROM (
   SELECT l.error_code FROM (
-    {consumer_dead_letters}
+    \include parts/consumer_dead_letters.sql
   ) l
   WHERE status IN ('pending', 'dead') /* allows Replay */ AND
     (error_code IS NOT DISTINCT FROM 'no_version' AND is_tombstone OR
-    -- shared: needs decision
-    coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
-    -- end
+    \include parts/needs_decision.sql
     )
     AND
-    {selection}
+    \include parts/selection.sql
 ) selected
 GROUP BY error_code

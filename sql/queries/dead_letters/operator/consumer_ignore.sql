@@ -6,14 +6,9 @@ SELECT wanted.id,
   THEN walpost.consumer_ignore(l.id, $2) END AS new_status,
   pg_catalog.clock_timestamp() AS done_at,
   NULL::text AS needs_code,
-  -- shared: never failed
-  coalesce(status = 'held' OR error_code = 'version_gap' OR status = 'replaying' AND error_class IS NULL, false)
-  -- end
+  \include parts/never_failed.sql
   AS has_never_failed,
-  -- shared: state
-  CASE WHEN l.id IS NOT NULL THEN pg_catalog.json_build_object('id', l.id, 'status', status, 'held_behind', held_behind,
-    'acted_by', acted_by, 'acted_at', pg_catalog.date_trunc('second', acted_at)) END AS state
-  -- end
+  \include parts/dead_letter_state.sql
 FROM pg_catalog.unnest($1) WITH ORDINALITY AS wanted (id, place)
   LEFT JOIN walpost.consumer_dead_letter l ON l.id = wanted.id
 ORDER BY wanted.place

@@ -4,9 +4,7 @@ SELECT wanted.id,
   -- PostgreSQL calls a volatile function of the select list after the sort.
   CASE WHEN status IN ('pending', 'dead') /* allows Replay */ AND NOT ($2 = 'failed' AND
       (error_code IS NOT DISTINCT FROM 'no_version' AND (value IS NULL OR has_delete_type) OR
-      -- shared: needs decision
-      coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
-      -- end
+      \include parts/needs_decision.sql
       )
     )
     -- Accepting a version a second time is no error.
@@ -16,19 +14,12 @@ SELECT wanted.id,
   pg_catalog.clock_timestamp() AS done_at,
   CASE WHEN $2 = 'failed' AND status IN ('pending', 'dead') /* allows Replay */ AND
     (error_code IS NOT DISTINCT FROM 'no_version' AND (value IS NULL OR has_delete_type) OR
-    -- shared: needs decision
-    coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
-    -- end
+    \include parts/needs_decision.sql
     )
   THEN error_code END AS needs_code,
-  -- shared: never failed
-  coalesce(status = 'held' OR error_code = 'version_gap' OR status = 'replaying' AND error_class IS NULL, false)
-  -- end
+  \include parts/never_failed.sql
   AS has_never_failed,
-  -- shared: state
-  CASE WHEN l.id IS NOT NULL THEN pg_catalog.json_build_object('id', l.id, 'status', status, 'held_behind', held_behind,
-    'acted_by', acted_by, 'acted_at', pg_catalog.date_trunc('second', acted_at)) END AS state
-  -- end
+  \include parts/dead_letter_state.sql
 FROM pg_catalog.set_config('walpost.replay_reach', $2, true),
   pg_catalog.unnest($1) WITH ORDINALITY AS wanted (id, place)
   LEFT JOIN walpost.consumer_dead_letter l ON l.id = wanted.id

@@ -5,5 +5,5 @@ FROM (
     + coalesce(pg_catalog.octet_length(l.raw::text), 0) AS bytes
   FROM walpost.dead_letter l
   WHERE
-    {selection}
+    \include parts/selection.sql
 ) selected

@@ -3,24 +3,13 @@
 SELECT wanted.id,
   -- PostgreSQL calls a volatile function of the select list after the sort.
   CASE WHEN status IN ('pending', 'replaying', 'held', 'dead') /* allows IgnoreStuck */ OR status = 'ignored' AND
-    -- shared: was resent
-    -- A resend was published in the place of dead letter l.
-    EXISTS (
-      SELECT FROM (SELECT * FROM walpost.dead_letter WHERE event_id = l.event_id OFFSET 0) r
-      WHERE l.position_lsn IS NOT NULL AND r.position_lsn IS NULL AND r.id > l.id AND r.slot = l.slot AND r.outbox IN (l.outbox, '')
-        AND r.status = 'resolved')
-    -- end
+    \include parts/was_resent.sql
   THEN walpost.ignore(l.id, $2) END AS new_status,
   pg_catalog.clock_timestamp() AS done_at,
   NULL::text AS needs_code,
-  -- shared: never failed
-  coalesce(status = 'held' OR error_code = 'version_gap' OR status = 'replaying' AND error_class IS NULL, false)
-  -- end
+  \include parts/never_failed.sql
   AS has_never_failed,
-  -- shared: state
-  CASE WHEN l.id IS NOT NULL THEN pg_catalog.json_build_object('id', l.id, 'status', status, 'held_behind', held_behind,
-    'acted_by', acted_by, 'acted_at', pg_catalog.date_trunc('second', acted_at)) END AS state
-  -- end
+  \include parts/dead_letter_state.sql
 FROM pg_catalog.unnest($1) WITH ORDINALITY AS wanted (id, place)
   LEFT JOIN walpost.dead_letter l ON l.id = wanted.id
 ORDER BY wanted.place

@@ -1,6 +1,6 @@
 -- Reads the selected dead letters, without their content.
 SELECT
-  {details}
+  \include parts/details.sql
 FROM walpost.dead_letter l
 WHERE
-  {selection}
+  \include parts/selection.sql

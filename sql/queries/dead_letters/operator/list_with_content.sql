@@ -1,6 +1,6 @@
 -- Reads the selected dead letters with their content.
 SELECT l.key, l.headers::json AS headers, l.payload, l.raw::json AS raw,
-  {details}
+  \include parts/details.sql
 FROM walpost.dead_letter l
 WHERE
-  {selection}
+  \include parts/selection.sql

@@ -4,12 +4,12 @@ use tokio::time::Instant;
 use tokio_postgres::{Error, Row, error::SqlState};
 use tracing::debug;
 
-use super::{Cleaner, CleanupTarget, number, query_about, statement::statement};
+use super::{Cleaner, CleanupTarget, number, query_about, statement::cleanup_sql};
 use crate::{
     base::error::Exit,
     core::cleanup_cursor::BatchCounts,
     postgres::{
-        client::{error::explain, predicate::Predicate},
+        client::{error::explain, predicate::Predicate, script::sql_file},
         outbox::read::TableReplaced,
     },
     stop,
@@ -36,7 +36,8 @@ pub async fn inspect(
     target: CleanupTarget<'_>,
     batch: &Predicate,
 ) -> anyhow::Result<BatchCounts> {
-    let inspect = statement!(
+    let inspect = cleanup_sql!(
+        cleaner,
         "pass/inspect_batch",
         batch = batch,
         sort_value = 0,
@@ -54,7 +55,8 @@ pub async fn inspect_first(
     column: &str,
     most: u64,
 ) -> anyhow::Result<(BatchCounts, Option<String>)> {
-    let inspect = statement!(
+    let inspect = cleanup_sql!(
+        cleaner,
         "pass/inspect_batch",
         batch = unread,
         sort_value = column,
@@ -94,14 +96,15 @@ pub async fn delete(
     target: CleanupTarget<'_>,
     batch: &Predicate,
 ) -> anyhow::Result<Deletion> {
-    let text = cleaner.text(match target {
-        CleanupTarget::Published => statement!("delete_published", batch = batch),
-        CleanupTarget::BeforeSlot(shown) => statement!(
+    let text = match target {
+        CleanupTarget::Published => cleanup_sql!(cleaner, "delete_published", batch = batch),
+        CleanupTarget::BeforeSlot(shown) => cleanup_sql!(
+            cleaner,
             "delete_before_slot",
             batch = batch,
             shown_proof = shown.proof
         ),
-    });
+    };
     let began = Instant::now();
     match cleaner.client().query_typed_one(&text, &[]).await {
         Ok(row) => {
@@ -132,7 +135,7 @@ async fn explain_refusal(cleaner: &Cleaner, error: Error) -> anyhow::Result<anyh
         return Ok(cleaner.explain(error));
     }
     let name = cleaner.name();
-    let suggest = statement!("pass/suggest_publication_fix");
+    let suggest = sql_file!("cleanup/pass/suggest_publication_fix");
     let Some(row) = query_about(cleaner.client(), suggest, &name).await?.pop() else {
         return Ok(cleaner.explain(error));
     };

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use super::{
     Cleaner, STATEMENT_TIMEOUT, number,
-    statement::{identifying_texts, statement},
+    statement::{cleanup_sql, identifying_texts},
 };
 use crate::postgres::{
-    client::{error::explain, predicate::Predicate, settings},
+    client::{error::explain, predicate::Predicate, script::sql_file, settings},
     outbox::{
         long_read::LongRead,
         read::{Scope, Walk},
@@ -59,18 +59,18 @@ async fn count_until(
     }
     let mapping = &reader.shape().mapping;
     let [order_text, id_text] = identifying_texts(reader, "", cleaner.event_id.as_deref());
-    let columns = cleaner.text(statement!(
-        "report/count_columns",
+    let columns = format!(
+        sql_file!("cleanup/report/count_columns"),
         meets_where = Predicate::optional(mapping.table_condition.as_deref()),
         meets_unsent = mapping
             .maybe_unsent()
             .map_or(Predicate::None, Predicate::sql),
         order_text = order_text,
         id_text = id_text
-    ));
-    let present = cleaner.text(statement!("report/proof"));
+    );
+    let present = cleanup_sql!(cleaner, "report/proof");
     let proof = proof.unwrap_or(&present);
-    let select = cleaner.text(statement!("report/count_verdicts", proof = proof));
+    let select = cleanup_sql!(cleaner, "report/count_verdicts", proof = proof);
     let mut walk = Walk::to_the_end(reader, Scope::all(Predicate::All));
     let mut counts = RowCounts::default();
     loop {

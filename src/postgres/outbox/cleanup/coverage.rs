@@ -18,7 +18,7 @@ use tokio_postgres::{Row, types::Type};
 use super::{
     Cleaner, Limits,
     shown::{self, ShownRows},
-    statement::{query, statement},
+    statement::{cleanup_sql, query},
 };
 use crate::{
     base::uuid_text,
@@ -32,7 +32,6 @@ use crate::{
             predicate::{Predicate, predicate},
             quote::{ident, literal},
             script::{ToLiteral, sql_file},
-            template::Template,
         },
         outbox::{read_only, reader::Reader},
         slot::renames,
@@ -160,8 +159,14 @@ async fn record_table(cleaner: &Cleaner, source: CoverageSource) -> anyhow::Resu
         };
         let slot = literal(row.try_get("slot")?);
         let xid = literal(row.try_get("since_xid")?);
-        let set = statement!("coverage/set_bound", above = above, slot = slot, xid = xid);
-        cleaner.query(set).await?;
+        query!(
+            cleaner,
+            "coverage/set_bound",
+            above = above,
+            slot = slot,
+            xid = xid
+        )
+        .await?;
     }
     Ok(())
 }
@@ -190,8 +195,13 @@ async fn record_bound_for_audits(cleaner: &Cleaner) -> anyhow::Result<()> {
         };
         let slot = literal(row.try_get("slot")?);
         let above = literal(&above);
-        let set = statement!("coverage/set_first_bound", above = above, slot = slot);
-        cleaner.query(set).await?;
+        query!(
+            cleaner,
+            "coverage/set_first_bound",
+            above = above,
+            slot = slot
+        )
+        .await?;
     }
     Ok(())
 }
@@ -229,14 +239,16 @@ async fn store_partition(
     since_xid: &str,
     above: Option<&str>,
 ) -> anyhow::Result<()> {
-    let record = statement!(
+    query!(
+        cleaner,
         "coverage/record_partition",
         partition = partition.oid,
         attached = literal(&partition.attached),
         since_xid = literal(since_xid),
         above = above.to_literal()
-    );
-    cleaner.query(record).await.map(drop)
+    )
+    .await
+    .map(drop)
 }
 
 /// Selects a partition's rows from the outbox table, because the role may have rights only on that table.
@@ -250,7 +262,11 @@ async fn rows_of_partition(
     if source == CoverageSource::Catalogue {
         return Ok(rows);
     }
-    let read = statement!("coverage/read_partition_constraint", partition = oid);
+    let read = cleanup_sql!(
+        cleaner,
+        "coverage/read_partition_constraint",
+        partition = oid
+    );
     let row = cleaner.query_one(read).await?;
     Ok(rows.and(Predicate::optional(row.try_get("condition")?)))
 }
@@ -274,7 +290,7 @@ async fn find_bound(
             Some(_) => {}
         }
     }
-    let has_pages = statement!("coverage/has_pages", relation = relation);
+    let has_pages = cleanup_sql!(cleaner, "coverage/has_pages", relation = relation);
     if cleaner.query(has_pages).await?.is_empty() {
         return Ok(Some(NO_ROWS.into()));
     }
@@ -291,7 +307,12 @@ async fn find_bound(
     if !rises(order_by.type_oid) {
         return Ok(None);
     }
-    let highest = statement!("coverage/read_highest", rows = old_rows, fence = fence);
+    let highest = cleanup_sql!(
+        cleaner,
+        "coverage/read_highest",
+        rows = old_rows,
+        fence = fence
+    );
     Ok(read_outbox(cleaner, highest).await?[0].try_get("highest")?)
 }
 
@@ -300,9 +321,9 @@ async fn rows_up_to(cleaner: &Cleaner, bound: &Bound) -> anyhow::Result<Predicat
     let (Some(above), Some(column)) = (&bound.above, &bound.column) else {
         return Ok(Predicate::All);
     };
-    let text = statement!("coverage/read_column_type").text();
+    let text = sql_file!("cleanup/coverage/read_column_type");
     let values = [(&cleaner.oid as _, Type::OID), (column as _, Type::TEXT)];
-    let rows = cleaner.client().query_typed(&text, &values).await;
+    let rows = cleaner.client().query_typed(text, &values).await;
     let rows = rows.map_err(|error| cleaner.explain(error))?;
     let has_same_type = |row: &Row| is_value_of(above, row.get("type_oid"));
     if !rows.iter().any(has_same_type) {
@@ -313,13 +334,16 @@ async fn rows_up_to(cleaner: &Cleaner, bound: &Bound) -> anyhow::Result<Predicat
 }
 
 async fn has_rows(cleaner: &Cleaner, rows: &Predicate) -> anyhow::Result<bool> {
-    let found = read_outbox(cleaner, statement!("coverage/has_rows", rows = rows));
+    let found = read_outbox(
+        cleaner,
+        cleanup_sql!(cleaner, "coverage/has_rows", rows = rows),
+    );
     Ok(!found.await?.is_empty())
 }
 
 /// Runs a query of the outbox table, which is cancelled and repeated if DDL waits for it.
-async fn read_outbox(cleaner: &Cleaner, statement: Template) -> anyhow::Result<Vec<Row>> {
-    let rows = cleaner.reader.query("", &cleaner.text(statement)).await;
+async fn read_outbox(cleaner: &Cleaner, text: String) -> anyhow::Result<Vec<Row>> {
+    let rows = cleaner.reader.query("", &text).await;
     rows.map_err(|error| cleaner.explain_read(error))
 }
 
@@ -328,7 +352,8 @@ async fn read_outbox(cleaner: &Cleaner, statement: Template) -> anyhow::Result<V
 /// An audit calls no row up to a bound missing. So each bound is lowered to the highest row that remains below it, such as one that
 /// was updated lately. A higher bound would hide the loss of a later row with an earlier time or a repeated number.
 pub async fn give_up_rows_before_slot(cleaner: &Cleaner, shown: &ShownRows) -> anyhow::Result<()> {
-    let give_up = statement!(
+    let give_up = cleanup_sql!(
+        cleaner,
         "coverage/give_up_rows_before_slot",
         published_xid = shown.published_xid.to_literal(),
         has_changed = shown.has_changed(cleaner)
@@ -336,14 +361,15 @@ pub async fn give_up_rows_before_slot(cleaner: &Cleaner, shown: &ShownRows) -> a
     shown::refuse_change(cleaner, &cleaner.query_one(give_up).await?)?;
     for row in query!(cleaner, "coverage/read_given_up_bounds").await? {
         let above = literal(row.try_get("above")?);
-        let read = statement!("coverage/read_highest_remaining", above = above);
+        let read = cleanup_sql!(cleaner, "coverage/read_highest_remaining", above = above);
         let highest: Option<String> = read_outbox(cleaner, read).await?[0].try_get("highest")?;
-        let lower = statement!(
+        query!(
+            cleaner,
             "coverage/lower_given_up_bound",
             above = above,
             highest = highest.to_literal()
-        );
-        cleaner.query(lower).await?;
+        )
+        .await?;
     }
     Ok(())
 }

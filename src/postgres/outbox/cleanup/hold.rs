@@ -5,14 +5,11 @@ use std::fmt;
 
 use tokio_postgres::{Client, Error, types::Type};
 
-use super::{
-    Limits,
-    statement::{interval, statement},
-};
+use super::{Limits, statement::interval};
 use crate::{
     base::{command_line::walpost, table_name::TableName},
     config::Shard,
-    postgres::client::quote::table,
+    postgres::client::{quote::table, script::sql_file},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +59,10 @@ pub async fn find(
     if limits.where_may_change {
         return Ok(Some(Hold::WhereMayChange));
     }
-    let text = statement!("report/find_holds", keep = interval(limits.keep)).text();
+    let text = format!(
+        sql_file!("cleanup/report/find_holds"),
+        keep = interval(limits.keep)
+    );
     let values = [&table(outbox), order_by, slot];
     let values = values.each_ref().map(|value| (value as _, Type::TEXT));
     let row = client.query_typed_one(&text, &values).await?;

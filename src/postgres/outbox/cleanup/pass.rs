@@ -13,7 +13,7 @@ use super::{
     coverage::{self, CoverageSource},
     hold::Hold,
     number,
-    statement::{query, statement},
+    statement::{cleanup_sql, query},
 };
 use crate::{
     base::error::Exit,
@@ -23,7 +23,7 @@ use crate::{
             error::explain,
             predicate::{Predicate, predicate},
             quote::literal,
-            script::ToLiteral,
+            script::{ToLiteral, sql_file},
         },
         outbox::table::Order,
     },
@@ -119,7 +119,9 @@ struct Pass<'a> {
 impl Pass<'_> {
     async fn delete_published(&mut self, slot: &str) -> anyhow::Result<()> {
         let cleaner = self.cleaner;
-        let progress = cleaner.query_one(statement!("pass/read_progress")).await?;
+        let progress = cleaner
+            .query_one(cleanup_sql!(cleaner, "pass/read_progress"))
+            .await?;
         let mut emptied_to = None;
         let mut is_swept = false;
         if self.may_have_removable_rows().await? {
@@ -137,13 +139,14 @@ impl Pass<'_> {
         self.outcome.hold = hold.or(has_skipped_all.then_some(Hold::Skipped));
         let is_success = self.outcome.hold.is_none() && !self.outcome.is_incomplete;
         if emptied_to.is_some() || is_swept || is_success {
-            let save = statement!(
+            query!(
+                cleaner,
                 "pass/save_progress",
                 emptied_to = emptied_to.to_literal(),
                 is_swept = is_swept,
                 is_success = is_success
-            );
-            cleaner.query(save).await?;
+            )
+            .await?;
         }
         Ok(())
     }
@@ -151,7 +154,9 @@ impl Pass<'_> {
     /// Returns `false` if it is certain, without a read of the table, that no published row may be deleted.
     async fn may_have_removable_rows(&self) -> anyhow::Result<bool> {
         let cleaner = self.cleaner;
-        let row = cleaner.query_one(statement!("pass/has_old_rows")).await?;
+        let row = cleaner
+            .query_one(cleanup_sql!(cleaner, "pass/has_old_rows"))
+            .await?;
         Ok(row.try_get("may_have_old_rows")?)
     }
 
@@ -171,12 +176,12 @@ impl Pass<'_> {
     /// Goes through all pages of the table.
     async fn sweep(&mut self) -> anyhow::Result<()> {
         let cleaner = self.cleaner;
-        let text = statement!("pass/count_pages").text();
+        let text = sql_file!("cleanup/pass/count_pages");
         let values = [(&cleaner.oid as _, Type::OID)];
-        let row = cleaner.client().query_typed_one(&text, &values).await;
+        let row = cleaner.client().query_typed_one(text, &values).await;
         let mut cursor = PageCursor::new(number(&row.map_err(explain)?, "pages")?);
         while let Some(Range { start, end }) = cursor.batch()
-            && self.wait_for_turn().await?
+            && self.wait_for_next_batch().await?
         {
             let began = Instant::now();
             let batch = predicate!("o.ctid >= '({start},0)' AND o.ctid < '({end},0)'");
@@ -196,7 +201,7 @@ impl Pass<'_> {
         let cleaner = self.cleaner;
         let column = format!("o.{}", cleaner.reader.order_by().quoted());
         let mut cursor = IndexCursor::new(start);
-        while !cursor.is_done() && self.wait_for_turn().await? {
+        while !cursor.is_done() && self.wait_for_next_batch().await? {
             let began = Instant::now();
             let unread = match cursor.read_to() {
                 Some(value) => predicate!("{column} > {}", literal(value)),
@@ -265,7 +270,7 @@ impl Pass<'_> {
     }
 
     /// Waits until the next batch may begin. Returns `false` if the pass must stop, which makes it incomplete.
-    async fn wait_for_turn(&mut self) -> anyhow::Result<bool> {
+    async fn wait_for_next_batch(&mut self) -> anyhow::Result<bool> {
         let until = Instant::now() + slow_pause(take(&mut self.last_pause));
         loop {
             match (self.pace)() {

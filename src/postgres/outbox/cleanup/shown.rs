@@ -5,7 +5,7 @@
 
 use tokio_postgres::Row;
 
-use super::{Cleaner, CoverageSource, counts, statement::statement};
+use super::{Cleaner, CoverageSource, counts, statement::cleanup_sql};
 use crate::{base::error::Exit, postgres::client::script::ToLiteral as _, stop};
 
 #[derive(Debug)]
@@ -20,13 +20,16 @@ pub struct ShownRows {
 impl ShownRows {
     pub(super) async fn count(cleaner: &Cleaner) -> anyhow::Result<ShownRows> {
         cleaner.record_coverage(CoverageSource::Rows).await?;
-        let row = cleaner.query_one(statement!("shown/read_proof")).await?;
+        let row = cleaner
+            .query_one(cleanup_sql!(cleaner, "shown/read_proof"))
+            .await?;
         let json = |name| row.try_get::<_, Option<String>>(name);
-        let proof = cleaner.text(statement!(
+        let proof = cleanup_sql!(
+            cleaner,
             "shown/proof",
             partitions = json("partitions")?.to_literal(),
             letter_keys = json("letter_keys")?.to_literal()
-        ));
+        );
         let counts = counts::count(cleaner, Some(&proof), None).await?;
         Ok(ShownRows {
             rows: counts.unwrap_or_default().before_slot_passed,
@@ -37,14 +40,15 @@ impl ShownRows {
 
     /// Fails if the table's coverage has changed since the count.
     pub(super) async fn ensure_unchanged(&self, cleaner: &Cleaner) -> anyhow::Result<()> {
-        let text = self.has_changed(cleaner);
-        let row = cleaner.client().query_typed_one(&text, &[]).await;
-        refuse_change(cleaner, &row.map_err(|error| cleaner.explain(error))?)
+        refuse_change(
+            cleaner,
+            &cleaner.query_one(self.has_changed(cleaner)).await?,
+        )
     }
 
     /// Returns the query that tests for such a change.
     pub(super) fn has_changed(&self, cleaner: &Cleaner) -> String {
-        cleaner.text(statement!("shown/has_changed", shown_proof = self.proof))
+        cleanup_sql!(cleaner, "shown/has_changed", shown_proof = self.proof)
     }
 }
 

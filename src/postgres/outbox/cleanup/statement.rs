@@ -9,38 +9,58 @@ use crate::{
         client::{
             predicate::{Predicate, predicate},
             quote::{ident, literal},
-            template::Hole,
+            script::sql_file,
         },
         outbox::{audited::is_numbered, reader::Reader, table::Order},
     },
 };
 
-/// Makes a template of a file, and of the SQL for the holes that [`table_holes`] lacks:
-/// `statement!("delete_published", batch = rows)`.
-macro_rules! statement {
-    ($file:literal $(, $hole:ident = $sql:expr)* $(,)?) => {
-        $crate::postgres::client::template::Template {
-            file: $crate::postgres::client::script::sql_file!(concat!("cleanup/", $file)),
-            holes: vec![$((stringify!($hole), $sql.to_string())),*],
-        }
+/// Returns a file of `sql/queries/cleanup/`, filled from the cleaner's [`TableHoles`] and these further values:
+/// `cleanup_sql!(cleaner, "delete_published", batch = rows)`.
+macro_rules! cleanup_sql {
+    ($cleaner:expr, $file:literal $(, $hole:ident = $sql:expr)* $(,)?) => {
+        $crate::postgres::client::script::sql_for_table!(
+            concat!("cleanup/", $file),
+            $cleaner.holes,
+            [table table_name oid outbox keep order_by order_by_name order_text id_text order_number
+             is_event may_be_unsent where_may_change set_trigger_path]
+            $(, $hole = $sql)*
+        )
     };
 }
 
-/// Runs a [`statement!`] on a cleaner's table, and returns its rows: `query!(cleaner, "pass/prepare_progress")`.
+/// Runs a [`cleanup_sql!`], and returns its rows: `query!(cleaner, "pass/prepare_progress")`.
 macro_rules! query {
-    ($cleaner:expr, $($statement:tt)*) => {
-        $cleaner.query($crate::postgres::outbox::cleanup::statement::statement!($($statement)*))
+    ($cleaner:expr, $($file_and_values:tt)*) => {
+        $cleaner.query($crate::postgres::outbox::cleanup::statement::cleanup_sql!($cleaner, $($file_and_values)*))
     };
 }
-pub(super) use {query, statement};
+pub(super) use {cleanup_sql, query};
 
-/// Returns the holes that are the same in all statements of a table. `delete_published.sql` describes them.
+/// The SQL of the holes that are the same in all statements of a table. `delete_published.sql` describes them.
+pub struct TableHoles {
+    pub table: String,
+    pub table_name: String,
+    pub oid: String,
+    pub outbox: String,
+    pub keep: String,
+    pub order_by: String,
+    pub order_by_name: String,
+    pub order_text: String,
+    pub id_text: String,
+    pub order_number: String,
+    pub is_event: String,
+    pub may_be_unsent: String,
+    pub where_may_change: String,
+    pub set_trigger_path: String,
+}
+
 pub fn table_holes(
     reader: &Reader,
     oid: u32,
     event_id: Option<&str>,
     limits: &Limits,
-) -> Vec<Hole> {
+) -> TableHoles {
     let (table, mapping) = (reader.table(), &reader.shape().mapping);
     let order_by = reader.order_by().quoted();
     let [order_text, id_text] = identifying_texts(reader, "o.", event_id);
@@ -60,22 +80,22 @@ pub fn table_holes(
     } else {
         "NULL::int8".into()
     };
-    vec![
-        ("table", table.source()),
-        ("table_name", literal(&table.quoted())),
-        ("oid", oid.to_string()),
-        ("outbox", literal(&table.name.to_string())),
-        ("keep", interval(limits.keep)),
-        ("order_by", order_by),
-        ("order_by_name", literal(&reader.order_by().name)),
-        ("order_text", order_text),
-        ("id_text", id_text),
-        ("order_number", order_number),
-        ("is_event", is_event.to_string()),
-        ("may_be_unsent", may_be_unsent.to_string()),
-        ("where_may_change", limits.where_may_change.to_string()),
-        ("set_trigger_path", use_role_path(&table.name)),
-    ]
+    TableHoles {
+        table: table.source(),
+        table_name: literal(&table.quoted()),
+        oid: oid.to_string(),
+        outbox: literal(&table.name.to_string()),
+        keep: interval(limits.keep),
+        order_by,
+        order_by_name: literal(&reader.order_by().name),
+        order_text,
+        id_text,
+        order_number,
+        is_event: is_event.to_string(),
+        may_be_unsent: may_be_unsent.to_string(),
+        where_may_change: limits.where_may_change.to_string(),
+        set_trigger_path: use_role_path(&table.name),
+    }
 }
 
 pub fn interval(duration: Duration) -> String {
@@ -102,8 +122,8 @@ pub fn identifying_texts(reader: &Reader, row: &str, event_id: Option<&str>) -> 
 }
 
 /// Returns the `search_path` that the role has without walpost's start-up options, as SQL.
-pub fn role_search_path() -> String {
-    statement!("role_search_path").text()
+pub fn role_search_path() -> &'static str {
+    sql_file!("cleanup/role_search_path")
 }
 
 /// Returns an SQL condition that is always true, and sets the `search_path` for the triggers of a table.

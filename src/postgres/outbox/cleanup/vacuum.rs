@@ -2,8 +2,7 @@
 
 use tokio_postgres::{Client, types::Type};
 
-use super::statement::statement;
-use crate::postgres::client::error::explain;
+use crate::postgres::client::{error::explain, script::sql_file};
 
 /// Fewer dead rows than this need no advice.
 const MANY_DEAD_ROWS: u64 = 100_000;
@@ -33,10 +32,10 @@ pub async fn advice(client: &Client, name: &str, dead_rows: u64) -> anyhow::Resu
 
 /// Returns advice if autovacuum waits for more than a tenth of the table's rows, and for more than [`MANY_DEAD_ROWS`].
 pub async fn find_late_autovacuum(client: &Client, name: &str) -> anyhow::Result<Option<Advice>> {
-    let text = statement!("report/find_late_autovacuum").text();
+    let text = sql_file!("cleanup/report/find_late_autovacuum");
     let many = MANY_DEAD_ROWS as f64;
     let values = [(&name as _, Type::TEXT), (&many as _, Type::FLOAT8)];
-    let rows = client.query_typed(&text, &values).await.map_err(explain)?;
+    let rows = client.query_typed(text, &values).await.map_err(explain)?;
     let Some(row) = rows.first() else {
         return Ok(None);
     };
@@ -51,8 +50,8 @@ pub async fn find_late_autovacuum(client: &Client, name: &str) -> anyhow::Result
 }
 
 async fn find_old_snapshot(client: &Client) -> anyhow::Result<Option<Advice>> {
-    let text = statement!("report/find_old_snapshot").text();
-    let rows = client.query_typed(&text, &[]).await.map_err(explain)?;
+    let text = sql_file!("cleanup/report/find_old_snapshot");
+    let rows = client.query_typed(text, &[]).await.map_err(explain)?;
     let Some(row) = rows.first() else {
         return Ok(None);
     };

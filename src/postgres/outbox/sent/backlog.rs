@@ -13,7 +13,7 @@ use crate::{
     core::record::topic_template::Part,
     os::terminal::quantity,
     postgres::{
-        client::{predicate::predicate, quote::literal, script::sql_file, template::Template},
+        client::{predicate::predicate, quote::literal, script::sql_file},
         outbox::table::OutboxTable,
     },
 };
@@ -117,21 +117,18 @@ fn statement(table: &OutboxTable, unsent: &str) -> String {
     });
     let is_unsent = table.events_among(predicate!("({unsent}) IS NOT FALSE"));
     let is_sent = table.events_among(predicate!("NOT ({unsent})"));
-    let template = Template {
-        file: sql_file!("outbox/count_backlog"),
-        holes: vec![
-            ("table", table.source()),
-            ("order_by", table.order_by.quoted()),
-            ("key", format!("{key} COLLATE \"C\"")),
-            ("topic", format!("{} COLLATE \"C\"", topic(table))),
-            ("unsent", unsent.to_owned()),
-            ("is_unsent", is_unsent.to_string()),
-            ("is_sent", is_sent.to_string()),
-            ("is_old", is_old),
-            ("examples", EXAMPLES.to_string()),
-        ],
-    };
-    template.text()
+    format!(
+        sql_file!("outbox/count_backlog"),
+        table = table.source(),
+        order_by = table.order_by.quoted(),
+        key = format!("{key} COLLATE \"C\""),
+        topic = format!("{} COLLATE \"C\"", topic(table)),
+        unsent = unsent,
+        is_unsent = is_unsent,
+        is_sent = is_sent,
+        is_old = is_old,
+        examples = EXAMPLES
+    )
 }
 
 /// Returns a row's topic in SQL. The server cannot apply `topic_regex`, so with that key all rows count as being of one topic.

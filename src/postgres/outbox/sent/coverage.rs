@@ -38,7 +38,7 @@ pub struct UnsentCoverage<'a> {
 impl UnsentCoverage<'_> {
     /// Counts in one read of the table. The server cancels that after `limit`.
     pub async fn count_unmarkable(&self, limit: Duration) -> anyhow::Result<Unmarkable> {
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "count_unmarkable",
             rows_with_verdict = self.rows_with_verdict()
@@ -54,7 +54,7 @@ impl UnsentCoverage<'_> {
 
     /// Stores an entry for each unsent row that the slots cover, and returns their number.
     pub async fn assume_delivered(&self) -> anyhow::Result<u64> {
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "assume_delivered",
             rows_with_verdict = self.rows_with_verdict(),
@@ -67,7 +67,7 @@ impl UnsentCoverage<'_> {
     /// Stores those entries of a replay whose rows are unsent.
     pub async fn store_replayed(&self, batch: &EntryBatch) -> anyhow::Result<()> {
         let [order_values, event_ids] = batch.arrays();
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "store_replayed",
             order_values = literal(&order_values),
@@ -78,12 +78,12 @@ impl UnsentCoverage<'_> {
     }
 
     fn rows_with_verdict(&self) -> String {
-        statement!(self.marker, "rows_with_verdict")
+        marking_sql!(self.marker, "rows_with_verdict")
     }
 
     /// Returns whether the table has unsent rows, and this slot has published it without storing entries.
     pub async fn has_rows_without_entries(&self, slot: &str) -> anyhow::Result<bool> {
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "has_rows_without_entries",
             slot = literal(slot)
@@ -93,7 +93,7 @@ impl UnsentCoverage<'_> {
 
     /// Records that this slot stores entries for the table from now on.
     pub async fn record_marking(&self, slot: &str) -> anyhow::Result<()> {
-        let text = statement!(self.marker, "record_marking", slot = literal(slot));
+        let text = marking_sql!(self.marker, "record_marking", slot = literal(slot));
         self.marker.query(&text).await.map(drop)
     }
 }

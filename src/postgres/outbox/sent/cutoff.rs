@@ -28,7 +28,7 @@ impl Cutoff {
 
     /// Selects rows whose `writer` had committed at the cutoff. It may leave out some of those.
     pub(super) fn has_committed(&self, marker: Marker<'_>, writer: &str) -> Predicate {
-        Predicate::sql(statement!(
+        Predicate::sql(marking_sql!(
             marker,
             "is_before_cutoff",
             writer = writer,

@@ -55,7 +55,7 @@ impl EntryQueue<'_> {
         let is_stored = before.map_or(Predicate::All, |it| {
             it.has_committed(self.marker, "stored_by")
         });
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "read_due",
             most_entries = most_entries,
@@ -82,7 +82,7 @@ impl EntryQueue<'_> {
 
     /// Lets the table's other publishers take other batches than these first.
     pub async fn requeue(&self, due: &DueBatches) -> anyhow::Result<()> {
-        let text = statement!(self.marker, "requeue", batches = due.ids());
+        let text = marking_sql!(self.marker, "requeue", batches = due.ids());
         self.marker.query(&text).await.map(drop)
     }
 
@@ -94,7 +94,7 @@ impl EntryQueue<'_> {
         noted_hashes: &[i64],
         commits: WaitingCommits,
     ) -> anyhow::Result<()> {
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "prune",
             batches = batches.ids(),
@@ -119,7 +119,7 @@ impl EntryQueue<'_> {
     pub async fn state(&self) -> anyhow::Result<QueueState> {
         let row = &self
             .marker
-            .query(&statement!(self.marker, "read_queue"))
+            .query(&marking_sql!(self.marker, "read_queue"))
             .await?[0];
         Ok(QueueState {
             entries: row.try_get::<_, i64>("entries")?.unsigned_abs(),
@@ -132,7 +132,7 @@ impl EntryQueue<'_> {
     /// Deletes the batches that no publisher can use any more, because `order_by` or the event id has changed.
     pub async fn drop_former_batches(&self) -> anyhow::Result<()> {
         self.marker
-            .query(&statement!(self.marker, "drop_former"))
+            .query(&marking_sql!(self.marker, "drop_former"))
             .await
             .map(drop)
     }

@@ -139,7 +139,7 @@ impl UnsentRows<'_> {
         let is_written = before.map_or(Predicate::All, |it| {
             it.has_committed(self.marker, &full_xid("xmin"))
         });
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "read_rows",
             is_written = is_written,
@@ -199,7 +199,7 @@ impl UnsentRows<'_> {
     }
 
     async fn read_without_entries(&self, among: Predicate) -> anyhow::Result<Option<NotedRows>> {
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "read_strays",
             among = among,
@@ -215,7 +215,7 @@ impl UnsentRows<'_> {
     }
 
     fn has_no_letter(&self) -> String {
-        statement!(self.marker, "has_no_letter")
+        marking_sql!(self.marker, "has_no_letter")
     }
 
     /// Narrows the table to about the rows of a group. Each partition would look up the places of all, so a range serves those.
@@ -252,7 +252,7 @@ impl UnsentRows<'_> {
     }
 
     fn select_slots_behind(&self, lsn: Lsn) -> String {
-        statement!(self.marker, "slots_behind", lsn = literal(&lsn.to_string()))
+        marking_sql!(self.marker, "slots_behind", lsn = literal(&lsn.to_string()))
     }
 
     /// Marks the rows of a group that were noted below `lsn`. It leaves locked ones to a later round.
@@ -274,7 +274,7 @@ impl UnsentRows<'_> {
 
     /// The transaction may commit only if the rows were marked.
     async fn update(&self, lsn: Lsn, group: &RowGroup) -> anyhow::Result<Outcome> {
-        let text = statement!(
+        let text = marking_sql!(
             self.marker,
             "update_rows",
             is_near = self.is_near(group),

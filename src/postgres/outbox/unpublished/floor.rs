@@ -22,7 +22,7 @@ use tokio_postgres::types::Type;
 
 use super::{missing_numbers, rewritten::TOLERATED_NUMBERS, wanted::wanted_rows};
 use crate::postgres::{
-    client::{error::explain, predicate::Predicate, script::sql_file, template::Template},
+    client::{error::explain, predicate::Predicate, script::sql_file},
     outbox::{
         column::{self, Sequence},
         read::{Direction, Scope, Walk},
@@ -80,10 +80,7 @@ pub async fn find(reader: &Reader, gap: &Horizon) -> anyhow::Result<Option<Floor
     let Ok(sequence) = sequence(reader).await? else {
         return Ok(None);
     };
-    let query = Template {
-        file: sql_file!("floor/find"),
-        holes: vec![("is_valid", horizon::IS_VALID.into())],
-    };
+    let query = format!(sql_file!("floor/find"), is_valid = horizon::IS_VALID);
     let (lsn, xid) = (gap.lsn.to_string(), gap.xid.to_string());
     let values = [
         (&lsn as _, Type::TEXT),
@@ -91,10 +88,7 @@ pub async fn find(reader: &Reader, gap: &Horizon) -> anyhow::Result<Option<Floor
         (&sequence.oid as _, Type::OID),
         (&TOLERATED_NUMBERS as _, Type::INT8),
     ];
-    let row = reader
-        .client()
-        .query_typed_opt(&query.text(), &values)
-        .await;
+    let row = reader.client().query_typed_opt(&query, &values).await;
     let Some(row) = row.map_err(explain)? else {
         return Ok(None);
     };

@@ -6,7 +6,7 @@
 use crate::{
     core::record::mapping::Role,
     postgres::{
-        client::{quote::literal, script::sql_file, template::Template},
+        client::{quote::literal, script::sql_file},
         outbox::{cleanup::identifying_texts, reader::Reader},
     },
 };
@@ -24,22 +24,20 @@ pub async fn dead_letters(reader: &Reader, slot: &str) -> anyhow::Result<Vec<Rel
         return Ok(Vec::new());
     };
     let [order_text, id_text] = identifying_texts(reader, "", mapping.column(Role::EventId));
-    let statement = Template {
-        file: sql_file!("unpublished/relays_dead_letters"),
-        holes: vec![
-            ("table", table.source()),
-            ("oid", oid.to_string()),
-            ("outbox", literal(&table.name.to_string())),
-            ("slot", literal(slot)),
-            ("order_text", order_text),
-            ("id_text", id_text),
-            ("may_be_unsent", may_be_unsent),
-        ],
-    };
+    let statement = format!(
+        sql_file!("unpublished/relays_dead_letters"),
+        table = table.source(),
+        oid = oid,
+        outbox = literal(&table.name.to_string()),
+        slot = literal(slot),
+        order_text = order_text,
+        id_text = id_text,
+        may_be_unsent = may_be_unsent
+    );
     // No index serves the comparison of texts, so a nested loop would read the table once for each dead letter.
     let settings = "SET LOCAL enable_nestloop = off; SET LOCAL jit = off";
     let mut found = Vec::new();
-    for row in reader.query(settings, &statement.text()).await? {
+    for row in reader.query(settings, &statement).await? {
         found.push(RelayedDeadLetter {
             id: row.try_get("id")?,
             slot: row.try_get("slot")?,

@@ -11,7 +11,6 @@ use crate::{
             predicate::{Predicate, predicate},
             quote::literal,
             script::sql_file,
-            template::Template,
         },
         outbox::{
             audited::is_numbered,
@@ -47,26 +46,22 @@ pub fn unless_marked(reader: &Reader, wanted: Wanted, rows: Predicate) -> Predic
 /// Selects the rows whose number, or else whose time, is later than a horizon from before this transaction.
 pub fn inserted_since(reader: &Reader, xid: u64) -> Predicate {
     let table = reader.table();
-    let horizon = Template {
-        file: sql_file!("unpublished/horizon_before"),
-        holes: vec![
-            ("xid", xid.to_string()),
-            ("is_valid", horizon::IS_VALID.into()),
-        ],
-    };
+    let horizon = format!(
+        sql_file!("unpublished/horizon_before"),
+        xid = xid,
+        is_valid = horizon::IS_VALID
+    );
     let number = is_numbered(reader).then(|| table.order_by.quoted());
-    let condition = Template {
-        file: sql_file!("unpublished/is_new_row"),
-        holes: vec![
-            ("horizon", horizon.text()),
-            ("oid", table.oid.unwrap_or(0).to_string()),
-            ("column", literal(&table.order_by.name)),
-            ("number", number.unwrap_or("NULL::bigint".into())),
-            ("time", latest_time(table)),
-            ("sequence", SEQUENCE.into()),
-        ],
-    };
-    Predicate::sql(condition.text())
+    let condition = format!(
+        sql_file!("unpublished/is_new_row"),
+        horizon = horizon,
+        oid = table.oid.unwrap_or(0),
+        column = literal(&table.order_by.name),
+        number = number.unwrap_or("NULL::bigint".into()),
+        time = latest_time(table),
+        sequence = SEQUENCE
+    );
+    Predicate::sql(condition)
 }
 
 /// Returns the latest time that a row's column can mean, in SQL. A date, or a time without a zone, can be up to a day behind.
