@@ -380,6 +380,11 @@ fn the_path_of_a_row_links_to_at_most_15_functions_that_exist() {
 }
 
 #[test]
+fn the_path_of_a_record_links_to_at_most_15_functions_that_exist() {
+    assert_links_to_functions("The path of a record");
+}
+
+#[test]
 fn the_path_of_recover_links_to_at_most_15_functions_that_exist() {
     assert_links_to_functions("The path of `recover`");
 }
