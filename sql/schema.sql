@@ -2,7 +2,8 @@
 --
 -- It is for reading. To create or upgrade the schema, run `walpost init`, or the SQL of `walpost init --print-sql --as schema`.
 -- `init` also writes the row of walpost.meta, and from PostgreSQL 15 on creates an unlogged sequence for each slot.
--- The glossary in docs/internals/architecture.md explains terms such as epoch, life and mark.
+-- The glossary in docs/internals/architecture.md explains terms such as epoch, life and horizon.
+-- To learn when a row of an outbox table may be deleted, begin at the section "Clean-up: the proof".
 -- Every table has a primary key, so that a publication FOR ALL TABLES does not make updates fail.
 
 -- A function may call one that is defined further down.
@@ -18,7 +19,8 @@ CREATE TABLE walpost.meta (
   version integer PRIMARY KEY,
   -- The oldest version that a walpost may have been built for and still work with it; NULL: only this one. Migrations add to the schema; one
   -- that an older publisher would not survive sets it.
-  readable_from integer
+  -- The default also holds for a new schema, and for one that was restored without its rows.
+  readable_from integer DEFAULT 11
 );
 COMMENT ON TABLE walpost.meta IS 'version of this schema, and which walpost can work with it; one row';
 CREATE UNIQUE INDEX meta_one ON walpost.meta ((true));
@@ -67,7 +69,7 @@ CREATE TABLE walpost.slot (
 COMMENT ON TABLE walpost.slot IS 'slots created by walpost init, with the position confirmed by walpost run';
 COMMENT ON COLUMN walpost.slot.quiet_key IS 'tells a message of walpost.quiet from one that another role wrote; a role that can read it can make its transactions quiet';
 COMMENT ON COLUMN walpost.slot.noted_in IS 'the unlogged sequence that has the settled position; a slot beyond it was moved by another program';
-COMMENT ON COLUMN walpost.slot.noted_epoch IS 'the sequence counts only in this epoch, because an earlier release does not set it';
+COMMENT ON COLUMN walpost.slot.noted_epoch IS 'the sequence counts only in this epoch, because recover and skip raise the epoch without setting it';
 COMMENT ON COLUMN walpost.slot.noted_timeline IS 'the sequence counts only on this timeline, because a promotion can leave it unreadable';
 COMMENT ON COLUMN walpost.slot.outboxes IS 'the names of the tables that the slot publishes, by their oids';
 COMMENT ON COLUMN walpost.slot.takes_messages IS 'whether its last publisher published the events of walpost.emit';
@@ -812,94 +814,6 @@ LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 $$;
 COMMENT ON FUNCTION walpost.emit_bytes IS 'publishes an event of any bytes with this transaction, without a row; returns its id';
 
--- A row has the last 32 bits of the number; none is newer than the next one.
-CREATE FUNCTION walpost.writer(row_xmin xid) RETURNS xid8
-LANGUAGE sql STABLE AS $$
-  SELECT (pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint
-    - ((pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint - row_xmin::text::bigint) & 4294967295))::text::pg_catalog.xid8
-$$;
-COMMENT ON FUNCTION walpost.writer IS 'the transaction that wrote a row, by the row''s xmin';
-
--- What a table held before it became a partition was not published.
--- A partition also joins the outbox when a partitioned table above it is attached.
-CREATE FUNCTION walpost.attached(partition oid) RETURNS xid8
-LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $$
-  SELECT (max(walpost.writer(i.xmin)::text::bigint) + 1)::text::xid8 FROM pg_inherits i
-  WHERE i.inhrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(attached.partition)) || attached.partition)
-$$;
-COMMENT ON FUNCTION walpost.attached IS 'the first transaction whose rows of a partition were published; NULL of other tables';
-
--- Returns each slot that publishes a table, with the LSN that it had confirmed `keep` ago.
--- No row of the table may be removed while one of them has no LSN. Each missing shard of a group is such a slot too.
-CREATE FUNCTION walpost.horizon(outbox regclass, keep interval DEFAULT '0') RETURNS TABLE (slot text, lsn pg_lsn, at timestamptz)
-LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  WITH related AS MATERIALIZED (
-    -- The table itself, those that it is a partition of, and its partitions.
-    SELECT array_agg(c.oid::bigint) AS oids, array_agg(n.nspname || '.' || c.relname) AS names
-    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-    WHERE c.oid = ANY (ARRAY(
-      SELECT horizon.outbox::oid
-      UNION SELECT relid FROM pg_partition_ancestors(horizon.outbox)
-      UNION SELECT relid FROM pg_partition_tree(horizon.outbox)))
-  ), recorded AS MATERIALIZED (
-    SELECT s.slot, confirmed.lsn, confirmed.at, s.group_name
-    FROM walpost.slot s CROSS JOIN related
-      CROSS JOIN LATERAL (
-        SELECT
-          -- False for a row of walpost.slot that was restored from another cluster, whose OIDs mean nothing here.
-          s.system_identifier = (SELECT system_identifier::text FROM pg_control_system()) AS is_of_this_cluster,
-          -- A slot without a fingerprint may publish any table.
-          s.publication IS NULL
-            OR NOT jsonb_path_exists(s.publication, '$.**.table')
-            OR jsonb_path_exists(s.publication, '$.**.table ? (@ == $oids[*])', jsonb_build_object('oids', related.oids)) AS publishes_oid
-        -- OFFSET 0 makes the server compute these columns once for each slot.
-        OFFSET 0
-      ) facts
-      LEFT JOIN LATERAL (
-        -- Without keep: where the slot stands now.
-        SELECT s.confirmed_lsn, s.updated_at WHERE horizon.keep <= '0' AND s.confirmed_lsn IS NOT NULL
-        UNION ALL (
-          -- With keep: the newest recorded position that is old enough.
-          SELECT past.lsn, past.at FROM walpost.passed past
-          WHERE horizon.keep > '0' AND past.slot = s.slot AND past.at <= now() - horizon.keep
-            AND (past.life = s.life
-              -- A recovery begins a new life of the slot. Positions of earlier lives count, so that it does not start keep again.
-              OR (
-                -- But one above the slot's start and from before its creation was restored from another cluster.
-                (past.lsn <= s.consistent_point
-                  OR past.at > (SELECT m.at FROM walpost.mark m WHERE m.lsn <= s.consistent_point ORDER BY m.lsn DESC LIMIT 1))
-                -- And a backfill of all rows does start keep again: it may publish old rows for the first time.
-                AND NOT EXISTS (SELECT FROM walpost.backfill b
-                  WHERE b.slot = s.slot AND b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at > past.at)))
-          ORDER BY past.at DESC LIMIT 1)
-      ) confirmed (lsn, at)
-        -- The position counts only for a slot that is ready, and that publishes this very table.
-        ON s.state = 'ready' AND facts.is_of_this_cluster AND facts.publishes_oid
-        -- The server still has the slot and its WAL, and nobody else has moved it beyond the LSN that walpost reserved.
-        AND EXISTS (SELECT FROM pg_replication_slots actual
-          WHERE actual.slot_name = s.slot AND actual.database = current_database() AND actual.wal_status <> 'lost'
-            AND actual.confirmed_flush_lsn <= s.reserved_lsn)
-        -- No backfill of the slot has yet to read the table, to read it again, or to be confirmed.
-        AND NOT EXISTS (SELECT FROM walpost.backfill b
-          WHERE b.slot = s.slot AND (b.read_to IS NULL OR b.reads_again OR b.read_to > coalesce(s.confirmed_lsn, '0/0')))
-    -- The slots that may publish the table: by its OID, or by its name. One that has only the name, as after a restore, gets no LSN above.
-    -- A slot of another cluster that has recorded no names may have published any table.
-    WHERE CASE WHEN NOT facts.is_of_this_cluster THEN s.outboxes IS NULL ELSE facts.publishes_oid END
-      OR jsonb_path_query_array(s.outboxes, '$.*') ?| related.names
-  ), shard_set AS (
-    -- The slots of one group that have the same number of shards. A slot without shards is shard 1 of 1.
-    SELECT shard.count, array_agg(shard.number) AS present, regexp_replace(min(recorded.slot), '[0-9]+_of_[0-9]+$', '') AS name_prefix
-    FROM recorded, walpost.shard(recorded.slot) shard
-    GROUP BY recorded.group_name, shard.count
-  )
-  SELECT recorded.slot, recorded.lsn, recorded.at FROM recorded
-  UNION ALL
-  SELECT shard_set.name_prefix || missing || '_of_' || shard_set.count, NULL, NULL
-  FROM shard_set, generate_series(1, shard_set.count) missing
-  WHERE missing <> ALL (shard_set.present)
-$$;
-COMMENT ON FUNCTION walpost.horizon IS 'where each slot of an outbox table stood that long ago; NULL: no row may be removed';
-
 -- After a dead letter is closed, or has begun to wait for a version: the next one of its aggregate no longer waits.
 -- Statistics from before an incident make the indexes of open dead letters look empty, and the planner would read them whole.
 -- So each statement has either a key, or an id and no condition that such an index matches.
@@ -1030,215 +944,6 @@ BEGIN
 END $$;
 COMMENT ON FUNCTION walpost.consumer_ignore(bigint, text) IS 'ignores an open dead letter of a consumer, for a reason; returns its new status';
 
--- Returns from which transaction on the rows of an outbox table were streamed: the table's beginning.
--- walpost.covered has the beginning of each slot, and this function chooses among them in three steps, which its parts explain.
--- It returns no row if no beginning can be trusted. All rows then count as being from before the slot.
-CREATE FUNCTION walpost.coverage(outbox regclass) RETURNS TABLE (root oid, name text, since_xid xid8, above text, order_by text)
-LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  WITH beginning AS MATERIALIZED (
-    -- One row for each slot of the table, or of a table that it is a partition of.
-    SELECT t.oid, covered.*, s.group_name, shard.count AS shards,
-      -- Step 1: a set of shards has all rows only from the beginning of its last shard on.
-      row_number() OVER (PARTITION BY t.oid, s.group_name, shard.count ORDER BY covered.since_xid DESC, covered.slot) = 1 AS is_last_shard,
-      -- A shard's row filter reads "int4eq(((hash_array(key) & 2147483647) % shards), number)", and then "AND" with setting `where`.
-      regexp_replace(published.row_filter, '( & 2147483647\) % \d+\)), \d+\)', '\1') AS filter_without_number,
-      coalesce(
-        CASE WHEN shard.count = 1 THEN published.row_filter
-          ELSE substring(published.row_filter FROM ' & 2147483647\) % \d+\), \d+\) AND (.*)\)$') END,
-        '') AS where_setting
-    FROM pg_class t
-      JOIN pg_namespace n ON n.oid = t.relnamespace
-      JOIN walpost.covered covered ON covered.outbox = n.nspname || '.' || t.relname
-      CROSS JOIN walpost.shard(covered.slot) shard
-      LEFT JOIN walpost.slot s ON s.slot = covered.slot
-      CROSS JOIN LATERAL (
-        SELECT jsonb_path_query_first(s.publication, '$[*] ? (@.table == $oid)', jsonb_build_object('oid', t.oid::bigint)) ->> 'filter' AS row_filter
-        -- OFFSET 0 makes the server compute this column once for each slot.
-        OFFSET 0
-      ) published
-    WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(coverage.outbox)) || coverage.outbox::oid)
-      AND covered.slot = ANY (ARRAY(SELECT h.slot FROM walpost.horizon(coverage.outbox) h))
-  ), group_beginning AS (
-    -- Step 2: within a group, one slot without shards or one set of shards is enough to publish a row. So the earliest one counts.
-    SELECT DISTINCT ON (candidate.group_name) candidate.*
-    FROM beginning candidate
-    WHERE candidate.shards = 1 OR candidate.is_last_shard
-    ORDER BY candidate.group_name,
-      -- But slots with different conditions do not have the same rows, and then the latest one counts.
-      CASE WHEN (SELECT count(DISTINCT other.where_setting) > 1 FROM beginning other WHERE other.group_name = candidate.group_name)
-        THEN candidate.since_xid END DESC,
-      candidate.since_xid
-  )
-  SELECT chosen.oid AS root, chosen.outbox AS name, chosen.since_xid,
-    -- A since_xid of 0 means that the slot has all rows, and '' that no row is from before it.
-    CASE WHEN chosen.since_xid = '0' THEN '' ELSE chosen.above END AS above,
-    chosen.order_by
-  FROM group_beginning chosen
-  -- Shards of one set whose filters differ in more than their number leave rows out.
-  WHERE NOT EXISTS (SELECT FROM beginning b WHERE b.shards > 1
-    GROUP BY b.oid, b.group_name, b.shards HAVING count(DISTINCT b.filter_without_number) > 1)
-  -- Step 3: every group must have published the row. So the latest group counts.
-  ORDER BY chosen.since_xid DESC LIMIT 1
-$$;
-COMMENT ON FUNCTION walpost.coverage IS 'internal: which rows an outbox table may have held before its first slot';
-
--- One row for each table that stores rows of the outbox. Reads pg_inherits, because pg_partition_tree also returns partitions that the
--- statement's snapshot does not show as attached.
-CREATE FUNCTION walpost.partition_coverage(outbox regclass)
-RETURNS TABLE (partition oid, attached xid8, since_xid xid8, above text, order_by text, is_recorded boolean)
-LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  WITH RECURSIVE tree (oid) AS (
-    SELECT partition_coverage.outbox::oid
-    UNION ALL SELECT i.inhrelid FROM tree t JOIN pg_inherits i ON i.inhparent = t.oid
-      WHERE (SELECT c.relispartition FROM pg_class c WHERE c.oid = i.inhrelid)
-  ), leaf AS MATERIALIZED (
-    SELECT t.oid, walpost.attached(t.oid) AS attached,
-      -- No DDL updates the catalogue rows of system columns.
-      (SELECT walpost.writer(a.xmin) FROM pg_attribute a WHERE a.attrelid = t.oid AND a.attnum = -1) AS created
-    FROM tree t WHERE (SELECT c.relkind <> 'p' FROM pg_class c WHERE c.oid = t.oid)
-  )
-  SELECT l.oid, l.attached, coalesce(r.since_xid, l.attached, '0'),
-    CASE WHEN r.partition IS NOT NULL THEN r.above
-      -- The table's own coverage includes what was attached before the slot.
-      WHEN l.attached IS NULL OR l.attached <= (SELECT c.since_xid FROM walpost.coverage(partition_coverage.outbox) c) THEN ''
-      -- Created as a partition, or attached by the transaction that created it: since_xid excludes what that one wrote.
-      WHEN l.attached::text::bigint = l.created::text::bigint + 1 THEN '' END,
-    r.order_by, r.partition IS NOT NULL
-  FROM leaf l LEFT JOIN walpost.covered_partition r ON r.partition = l.oid AND r.attached = l.attached
-$$;
-COMMENT ON FUNCTION walpost.partition_coverage IS 'internal: which rows each partition of an outbox table may have held before it was attached';
-
--- Returns the LSN that every slot of a table had passed `keep` ago, and the transaction before which all rows lie below that LSN.
--- It returns no row while a slot holds all rows back. xid is NULL if no valid mark lies at or below the LSN.
-CREATE FUNCTION walpost.passed_mark(outbox regclass, keep interval) RETURNS TABLE (lsn pg_lsn, xid xid8)
-LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  SELECT slowest.lsn,
-    (SELECT mark.xid FROM walpost.mark mark
-      WHERE mark.lsn <= slowest.lsn
-        -- A mark that was restored from a dump has the transaction numbers of another cluster. The restore has written its row,
-        -- and not the transaction that the row names.
-        AND mark.xmin = mark.written_by::xid
-        -- The restore's own number can equal that one by chance. But it writes all marks in one transaction, and walpost only one.
-        AND NOT EXISTS (SELECT FROM walpost.mark other WHERE other.xmin = mark.xmin AND other.lsn <> mark.lsn)
-      ORDER BY mark.lsn DESC LIMIT 1
-    ) AS xid
-  FROM (
-    SELECT min(lsn) AS lsn FROM walpost.horizon(passed_mark.outbox, passed_mark.keep)
-    -- Until its later check has ended, a slot may have passed a row that it has not published.
-    HAVING bool_and(lsn IS NOT NULL AND slot NOT IN (SELECT b.slot FROM walpost.backfill b WHERE b.later_check IS NOT NULL))
-  ) slowest
-$$;
-COMMENT ON FUNCTION walpost.passed_mark IS 'internal: the LSN that every slot of an outbox table had passed that long ago, and the transaction of the last mark there';
-
--- A message has no row, and any role may write one that is malformed. So its dead letter does not count.
-CREATE FUNCTION walpost.nameless_letter(outbox regclass) RETURNS bigint
-LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  SELECT d.id FROM walpost.dead_letter d WHERE d.event_id IS NULL AND d.order_by IS NULL
-    AND d.outbox IN (SELECT n.nspname || '.' || t.relname FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace
-      WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(nameless_letter.outbox)) || nameless_letter.outbox::oid))
-    AND d.status IN ('pending', 'replaying', 'held', 'dead') AND NOT EXISTS (SELECT FROM jsonb_object_keys(d.raw) k WHERE k LIKE 'walpost.%')
-  LIMIT 1
-$$;
-COMMENT ON FUNCTION walpost.nameless_letter IS 'internal: an open dead letter whose row cannot be identified; it holds all rows of the table back';
-
-CREATE FUNCTION walpost.order_number(value text, type oid) RETURNS numeric
-LANGUAGE sql STABLE RETURN CASE
-  WHEN type = 1184 THEN extract(epoch FROM value::timestamptz)
-  WHEN type = 1114 THEN extract(epoch FROM value::timestamp)
-  WHEN type IS NOT NULL THEN value::numeric END;
-COMMENT ON FUNCTION walpost.order_number IS 'internal: a value of order_by as a number';
-
--- OFFSET 0 leaves only the indexes of the two values to the planner. Statistics from before an incident make that of the open dead
--- letters look empty, and each call would read it whole.
-CREATE FUNCTION walpost.has_open_letter(outbox text, event_id text, order_by text) RETURNS boolean
-LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-  SELECT EXISTS (
-    SELECT FROM (
-      SELECT d.outbox, d.status FROM walpost.dead_letter d WHERE d.event_id = has_open_letter.event_id
-      UNION ALL SELECT d.outbox, d.status FROM walpost.dead_letter d WHERE d.order_by = has_open_letter.order_by
-      OFFSET 0
-    ) letter
-    WHERE letter.outbox IN (has_open_letter.outbox, '') AND letter.status IN ('pending', 'replaying', 'held', 'dead'))
-$$;
-COMMENT ON FUNCTION walpost.has_open_letter IS 'internal: whether a row has an open dead letter';
-
--- Returns the limits that walpost.verdict compares a row with, for each partition. Type walpost.bounds explains the columns.
-CREATE FUNCTION walpost.proof(outbox regclass, keep interval, order_by text) RETURNS SETOF walpost.bounds
-LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  WITH table_coverage AS MATERIALIZED (
-    SELECT * FROM walpost.coverage(proof.outbox)
-  ), order_column AS MATERIALIZED (
-    -- Only a number or a time counts, because other types may hold random values.
-    SELECT a.attnum, a.atttypid FROM pg_attribute a
-    WHERE a.attrelid = (SELECT root FROM table_coverage) AND a.attname = proof.order_by
-      AND a.atttypid = ANY ('{smallint, integer, bigint, numeric, timestamp, timestamptz}'::regtype[]::oid[])
-  ), sequence_at_mark AS MATERIALIZED (
-    -- The last value, at each mark, of the sequence that the order column owns.
-    SELECT m.lsn, (m.numbers ->> owned.oid::text)::numeric AS last_value,
-      -- With a cache or with steps, a later row can get a lower number than that.
-      owned.oid::bigint <> ALL (m.uneven_sequences) AS counts_by_one
-    FROM walpost.mark m, (
-      SELECT q.seqrelid AS oid FROM pg_depend d JOIN pg_sequence q ON q.seqrelid = d.objid
-      WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = (SELECT root FROM table_coverage)
-        AND d.refobjsubid = (SELECT attnum FROM order_column)
-        -- 'a' is a serial column, and 'i' an identity column.
-        AND d.classid = d.refclassid AND d.deptype IN ('a', 'i')
-        AND q.seqincrement > 0 AND NOT q.seqcycle
-      LIMIT 1
-    ) owned
-    WHERE m.numbers ? owned.oid::text
-  ), passed_keep_ago AS MATERIALIZED (
-    SELECT * FROM walpost.passed_mark(proof.outbox, proof.keep)
-  ), open_letter AS MATERIALIZED (
-    -- One more than letter_keys holds, to see whether there are too many.
-    SELECT ARRAY[d.event_id, d.order_by] AS keys FROM walpost.dead_letter d
-    WHERE d.outbox IN ((SELECT name FROM table_coverage), '') AND d.status IN ('pending', 'replaying', 'held', 'dead')
-    LIMIT 1001
-  )
-  SELECT part.partition,
-    whole.name AS outbox,
-    pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS next_xid,
-    -- Without a record of the table, this is the highest bigint: every row may be from before the slot.
-    CASE WHEN whole.since_xid IS NULL THEN 9223372036854775807 ELSE greatest(whole.since_xid, part.since_xid)::text::bigint END AS since_xid,
-    (SELECT passed_now.xid::text::bigint FROM walpost.passed_mark(proof.outbox, '0') passed_now
-      -- A mark from before the table's beginning says nothing of its rows. A dead letter without a name could belong to any row.
-      WHERE passed_now.xid > (SELECT since_xid FROM table_coverage) AND walpost.nameless_letter(proof.outbox) IS NULL
-    ) AS published_xid,
-    (SELECT xid::text::bigint FROM passed_keep_ago) AS old_xid,
-    order_column.atttypid AS order_type,
-    -- The higher of the table's bound and the partition's. A bound of '' means that no row is from before the slot.
-    -- One that is unknown, or that is a value of another column, is Infinity.
-    (SELECT max(coalesce(CASE WHEN bound.order_by = proof.order_by THEN walpost.order_number(bound.above, order_column.atttypid) END, 'Infinity'))
-      FROM (VALUES (whole.above, whole.order_by), (part.above, part.order_by)) bound (above, order_by)
-      WHERE bound.above IS DISTINCT FROM ''
-    ) AS above,
-    -- The sequence's value at the last mark that every slot had passed keep ago, or a lower one if it was restarted since.
-    (SELECT min(last_value) FROM sequence_at_mark
-      WHERE lsn >= (SELECT max(lsn) FROM sequence_at_mark WHERE counts_by_one AND lsn <= (SELECT lsn FROM passed_keep_ago))
-    ) AS old_number,
-    CASE WHEN (SELECT count(*) FROM open_letter) <= 1000
-      THEN (SELECT coalesce(jsonb_object_agg(key, NULL::int), '{}') FROM open_letter, unnest(keys) key WHERE key IS NOT NULL)
-    END AS letter_keys
-  FROM walpost.partition_coverage(proof.outbox) part
-    LEFT JOIN table_coverage whole ON true
-    LEFT JOIN order_column ON true
-$$;
-COMMENT ON FUNCTION walpost.proof IS 'the first argument of walpost.verdict, for each partition of an outbox table; join on partition = tableoid';
-
--- A rewrite or an UPDATE gives a row a new xmin, but no new order_by. So xmin alone proves that a row is published, either proves its age,
--- and both must show that the stream contained it.
-CREATE FUNCTION walpost.verdict(p walpost.bounds, row_xmin xid, order_by text, event_id text) RETURNS text
-LANGUAGE sql STABLE RETURN CASE
-  WHEN p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) >= p.since_xid
-    AND (p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) < p.published_xid
-      AND (p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) < p.old_xid
-        OR walpost.order_number(order_by, p.order_type) <= p.old_number)) IS NOT true THEN 'not_old_enough'
-  WHEN (p.letter_keys IS NULL OR p.letter_keys ?| ARRAY[event_id, order_by]) AND walpost.has_open_letter(p.outbox, event_id, order_by) THEN 'with_letter'
-  WHEN p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) >= p.since_xid
-    AND (p.above IS NULL OR walpost.order_number(order_by, p.order_type) > p.above) THEN 'removable'
-  ELSE 'before_slot' END;
-COMMENT ON FUNCTION walpost.verdict IS 'whether a row of an outbox table may be removed: removable, not_old_enough, with_letter or before_slot';
-
 CREATE FUNCTION walpost.quiet() RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -1344,17 +1049,6 @@ BEGIN
   RETURN NULL;
 END $$;
 
-CREATE FUNCTION walpost.shard(slot text) RETURNS TABLE (number integer, count integer)
-LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
-  SELECT coalesce(min(m[1]::integer), 1), coalesce(min(m[2]::integer), 1)
-  FROM regexp_match(shard.slot, '_shard_([1-9][0-9]?)_of_([1-9][0-9]?)$') m
-  WHERE m[1]::integer <= m[2]::integer AND m[2]::integer <= 64
-    -- A slot without a shard may have such a name too. While the fingerprint is replaced by a fault, the name decides: that keeps more rows.
-    AND NOT EXISTS (SELECT FROM walpost.slot s WHERE s.slot = shard.slot
-      AND (s.publication IS NULL OR jsonb_path_exists(s.publication, '$.**.table') AND strpos(s.publication::text, 'hash_array(') = 0))
-$$;
-COMMENT ON FUNCTION walpost.shard IS 'internal: which shard a slot publishes, by its name and its row filter; 1 of 1 without shards';
-
 CREATE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 12';
 COMMENT ON FUNCTION walpost.schema_version IS 'the version of this schema, from which walpost init restores the row of walpost.meta';
 
@@ -1370,6 +1064,427 @@ BEGIN
   END IF;
   RETURN NULL;
 END $$;
+
+--
+-- Clean-up: the facts. These functions turn what is stored into columns. The next section decides, and can be read first.
+--
+
+-- A row has the last 32 bits of the number; none is newer than the next one.
+CREATE FUNCTION walpost.writer(row_xmin xid) RETURNS xid8
+LANGUAGE sql STABLE AS $$
+  SELECT (pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint
+    - ((pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint - row_xmin::text::bigint) & 4294967295))::text::pg_catalog.xid8
+$$;
+COMMENT ON FUNCTION walpost.writer IS 'the transaction that wrote a row, by the row''s xmin';
+
+-- A row's xmin has only the last 32 bits of its transaction's number. This returns the highest number up to next_xid that ends with them.
+CREATE FUNCTION walpost.full_xid(row_xmin xid, next_xid bigint) RETURNS bigint
+LANGUAGE sql STABLE RETURN next_xid - ((next_xid - row_xmin::text::bigint) & 4294967295);
+COMMENT ON FUNCTION walpost.full_xid IS 'internal: the transaction that wrote a row, with all 64 bits';
+
+CREATE FUNCTION walpost.with_ancestors(outbox regclass) RETURNS TABLE (oid oid, name text)
+LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT t.oid, n.nspname || '.' || t.relname FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace
+  WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(with_ancestors.outbox)) || with_ancestors.outbox::oid)
+$$;
+COMMENT ON FUNCTION walpost.with_ancestors IS 'internal: a table, and those that it is a partition of';
+
+-- What a table held before it became a partition was not published.
+-- A partition also joins the outbox when a partitioned table above it is attached.
+CREATE FUNCTION walpost.attached(partition oid) RETURNS xid8
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $$
+  SELECT (max(walpost.writer(i.xmin)::text::bigint) + 1)::text::xid8 FROM pg_inherits i
+  WHERE i.inhrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(attached.partition)) || attached.partition)
+$$;
+COMMENT ON FUNCTION walpost.attached IS 'the first transaction whose rows of a partition were published; NULL of other tables';
+
+CREATE FUNCTION walpost.shard(slot text) RETURNS TABLE (number integer, count integer)
+LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
+  SELECT coalesce(min(m[1]::integer), 1), coalesce(min(m[2]::integer), 1)
+  FROM regexp_match(shard.slot, '_shard_([1-9][0-9]?)_of_([1-9][0-9]?)$') m
+  WHERE m[1]::integer <= m[2]::integer AND m[2]::integer <= 64
+    -- A slot without a shard may have such a name too. While the fingerprint is replaced by a fault, the name decides: that keeps more rows.
+    AND NOT EXISTS (SELECT FROM walpost.slot s WHERE s.slot = shard.slot
+      AND (s.publication IS NULL OR jsonb_path_exists(s.publication, '$.**.table') AND strpos(s.publication::text, 'hash_array(') = 0))
+$$;
+COMMENT ON FUNCTION walpost.shard IS 'internal: which shard a slot publishes, by its name and its row filter; 1 of 1 without shards';
+
+-- Returns each slot that may publish rows of a table, and each slot that a set of shards lacks. A slot without shards is shard 1 of 1.
+--
+-- has_this_table  The slot was recorded in this cluster, and its fingerprint has this table or names none. It is false for a missing
+--                 shard, and for a slot that only has a table of the same name, as after a restore.
+--
+-- The fingerprint, walpost.slot.publication, has an object for each table of the slot: {"table": its OID, "filter": its row filter, ...}.
+CREATE FUNCTION walpost.slots_of(outbox regclass)
+RETURNS TABLE (slot text, group_name text, shard integer, shards integer, has_this_table boolean)
+LANGUAGE sql STABLE ROWS 2 SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH related AS MATERIALIZED (
+    -- The table itself, those that it is a partition of, and its partitions.
+    SELECT array_agg(c.oid::bigint) AS oids, array_agg(n.nspname || '.' || c.relname) AS names
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.oid = ANY (ARRAY(
+      SELECT slots_of.outbox::oid
+      UNION SELECT relid FROM pg_partition_ancestors(slots_of.outbox)
+      UNION SELECT relid FROM pg_partition_tree(slots_of.outbox)))
+  ), recorded AS MATERIALIZED (
+    SELECT s.slot, s.group_name,
+      -- OIDs mean nothing in a row that was restored from another cluster.
+      s.system_identifier <> (SELECT system_identifier::text FROM pg_control_system()) AS is_restored,
+      -- A fingerprint that names no table may stand for any.
+      s.publication IS NULL
+        OR NOT jsonb_path_exists(s.publication, '$.**.table')
+        OR jsonb_path_exists(s.publication, '$.**.table ? (@ == $oids[*])', jsonb_build_object('oids', related.oids)) AS has_oid,
+      jsonb_path_query_array(s.outboxes, '$.*') ?| related.names AS has_name,
+      s.outboxes IS NULL AS lacks_names
+    FROM walpost.slot s, related
+  ), present AS MATERIALIZED (
+    SELECT r.slot, r.group_name, shard.number AS shard, shard.count AS shards, (r.has_oid AND NOT r.is_restored) IS TRUE AS has_this_table
+    FROM recorded r, walpost.shard(r.slot) shard
+    WHERE r.has_name OR CASE WHEN r.is_restored THEN r.lacks_names ELSE r.has_oid END
+  ), shard_set AS (
+    SELECT group_name, shards, array_agg(shard) AS numbers, regexp_replace(min(slot), '[0-9]+_of_[0-9]+$', '') AS name_prefix
+    FROM present GROUP BY group_name, shards
+  )
+  SELECT * FROM present
+  UNION ALL
+  SELECT name_prefix || missing || '_of_' || shards, group_name, missing, shards, false
+  FROM shard_set, generate_series(1, shards) missing WHERE missing <> ALL (numbers)
+$$;
+COMMENT ON FUNCTION walpost.slots_of IS 'internal: the slots that must publish the rows of an outbox table, with their groups and shards';
+
+-- Returns what walpost.covered has recorded for each of those slots: its beginning, from which on its stream has the table's rows.
+--
+-- root, name       The table that the slot publishes. It is the given one, or one that this is a partition of.
+-- where_setting    Setting `where`, as the server prints it. Empty without that setting.
+-- common_filter    The row filter without the shard's number. All shards of a set should have the same.
+-- since_xid        Rows of older transactions may precede the slot.
+-- above, order_by  The bound of those rows, and its column. walpost.bound_number reads them.
+--
+-- A shard's row filter reads "int4eq(((hash_array(key) & 2147483647) % shards), number)", and then "AND" with setting `where`.
+CREATE FUNCTION walpost.beginnings_of(outbox regclass)
+RETURNS TABLE (slot text, root oid, name text, group_name text, shards integer, where_setting text, common_filter text,
+  since_xid xid8, above text, order_by text)
+LANGUAGE sql STABLE ROWS 2 SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT covered.slot, root.oid, root.name, s.group_name, shard.count,
+    coalesce(
+      CASE WHEN shard.count = 1 THEN published.row_filter
+        ELSE substring(published.row_filter FROM ' & 2147483647\) % \d+\), \d+\) AND (.*)\)$') END,
+      '') AS where_setting,
+    regexp_replace(published.row_filter, '( & 2147483647\) % \d+\)), \d+\)', '\1') AS common_filter,
+    covered.since_xid,
+    -- A since_xid of 0 means that the slot has all rows. No row precedes it then, whatever bound it once had.
+    CASE WHEN covered.since_xid = '0' THEN '' ELSE covered.above END AS above,
+    covered.order_by
+  FROM walpost.with_ancestors(beginnings_of.outbox) root
+    JOIN walpost.covered covered ON covered.outbox = root.name
+    CROSS JOIN walpost.shard(covered.slot) shard
+    LEFT JOIN walpost.slot s ON s.slot = covered.slot
+    CROSS JOIN LATERAL (
+      SELECT jsonb_path_query_first(s.publication, '$[*] ? (@.table == $oid)', jsonb_build_object('oid', root.oid::bigint)) ->> 'filter' AS row_filter
+      -- OFFSET 0 makes the server compute this column once for each slot.
+      OFFSET 0
+    ) published
+  WHERE covered.slot = ANY (ARRAY(SELECT needed.slot FROM walpost.slots_of(beginnings_of.outbox) needed))
+$$;
+COMMENT ON FUNCTION walpost.beginnings_of IS 'internal: the row filter of each slot of an outbox table, and which rows precede that slot';
+
+-- Returns the newest position that was recorded for a slot up to a time. The slot is now in `life`, which began at LSN `life_began`.
+CREATE FUNCTION walpost.past_position(slot text, life integer, life_began pg_lsn, up_to timestamptz) RETURNS TABLE (lsn pg_lsn, at timestamptz)
+LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT past.lsn, past.at FROM walpost.passed past
+  WHERE past.slot = past_position.slot AND past.at <= up_to
+    AND (past.life = past_position.life
+      -- A recovery begins a new life. Positions of earlier lives count, so that it does not start keep again. There are two exceptions.
+      OR (
+        -- A position beyond this life's beginning, but from an earlier time, was restored from another cluster.
+        (past.lsn <= life_began OR past.at > (SELECT h.at FROM walpost.mark h WHERE h.lsn <= life_began ORDER BY h.lsn DESC LIMIT 1))
+        -- A later backfill of all rows may publish old rows for the first time.
+        AND NOT EXISTS (SELECT FROM walpost.backfill b
+          WHERE b.slot = past_position.slot AND b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at > past.at)))
+  ORDER BY past.at DESC LIMIT 1
+$$;
+COMMENT ON FUNCTION walpost.past_position IS 'internal: where a slot stood at a time';
+
+-- Returns no row unless the column is a number or a time, because other types may hold random values.
+-- sequence is the one that the column owns, if it counts upwards and does not cycle.
+CREATE FUNCTION walpost.order_column(root oid, name text) RETURNS TABLE (type oid, sequence oid)
+LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT a.atttypid,
+    (SELECT q.seqrelid FROM pg_depend d JOIN pg_sequence q ON q.seqrelid = d.objid
+      WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = a.attrelid AND d.refobjsubid = a.attnum
+        -- 'a' is a serial column, and 'i' an identity column.
+        AND d.classid = d.refclassid AND d.deptype IN ('a', 'i')
+        AND q.seqincrement > 0 AND NOT q.seqcycle
+      LIMIT 1)
+  FROM pg_attribute a
+  WHERE a.attrelid = order_column.root AND a.attname = order_column.name
+    AND a.atttypid = ANY ('{smallint, integer, bigint, numeric, timestamp, timestamptz}'::regtype[]::oid[])
+$$;
+COMMENT ON FUNCTION walpost.order_column IS 'internal: the type and the sequence of the column that orders the rows of a table';
+
+CREATE FUNCTION walpost.order_number(value text, type oid) RETURNS numeric
+LANGUAGE sql STABLE RETURN CASE
+  WHEN type = 'timestamptz'::regtype::oid THEN extract(epoch FROM value::timestamptz)
+  WHEN type = 'timestamp'::regtype::oid THEN extract(epoch FROM value::timestamp)
+  WHEN type IS NOT NULL THEN value::numeric END;
+COMMENT ON FUNCTION walpost.order_number IS 'internal: a value of order_by as a number';
+
+-- A bound is the highest order_by of the rows that precede a slot or a partition. It is stored as text, with the name of its column.
+-- Returns it as a number: NULL if no row precedes, and Infinity if any row may.
+CREATE FUNCTION walpost.bound_number(bound text, bound_column text, order_by text, order_type oid) RETURNS numeric
+LANGUAGE sql STABLE RETURN CASE
+  -- The table was empty.
+  WHEN bound = '' THEN NULL
+  -- The table was not read, or it is now ordered by another column or by one that cannot be compared.
+  WHEN bound IS NULL OR (bound_column = order_by) IS NOT TRUE OR order_type IS NULL THEN 'Infinity'
+  ELSE walpost.order_number(bound, order_type) END;
+COMMENT ON FUNCTION walpost.bound_number IS 'internal: the order_by up to which rows may precede a slot or a partition';
+
+-- Returns a number up to which a sequence had handed out all its values before an LSN. NULL: none is known.
+CREATE FUNCTION walpost.number_before(sequence oid, up_to pg_lsn) RETURNS numeric
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH reading AS MATERIALIZED (
+    -- Each horizon has the last values of the sequences.
+    SELECT h.lsn, (h.numbers ->> sequence::text)::numeric AS last_value,
+      -- With a cache or with steps, a later row can get a lower number than that.
+      sequence::bigint <> ALL (h.uneven_sequences) AS counts_by_one
+    FROM walpost.mark h WHERE sequence IS NOT NULL AND h.numbers ? sequence::text
+  )
+  -- The last reading up to the LSN counts, or a lower one if the sequence was restarted since.
+  SELECT min(last_value) FROM reading WHERE lsn >= (SELECT max(lsn) FROM reading WHERE counts_by_one AND lsn <= up_to)
+$$;
+COMMENT ON FUNCTION walpost.number_before IS 'internal: the value that a sequence had at the last horizon up to an LSN';
+
+-- A message has no row, and any role may write one that is malformed. So its dead letter does not count.
+CREATE FUNCTION walpost.nameless_letter(outbox regclass) RETURNS bigint
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT d.id FROM walpost.dead_letter d WHERE d.event_id IS NULL AND d.order_by IS NULL
+    AND d.outbox IN (SELECT n.nspname || '.' || t.relname FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace
+      WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(nameless_letter.outbox)) || nameless_letter.outbox::oid))
+    AND d.status IN ('pending', 'replaying', 'held', 'dead') AND NOT EXISTS (SELECT FROM jsonb_object_keys(d.raw) k WHERE k LIKE 'walpost.%')
+  LIMIT 1
+$$;
+COMMENT ON FUNCTION walpost.nameless_letter IS 'internal: an open dead letter whose row cannot be identified; it holds all rows of the table back';
+
+-- Returns the event ids and the values of order_by of a table's open dead letters, as the keys of an object. NULL: there are too many.
+CREATE FUNCTION walpost.letter_keys(outbox text) RETURNS jsonb
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH letter AS MATERIALIZED (
+    SELECT ARRAY[d.event_id, d.order_by] AS keys FROM walpost.dead_letter d
+    -- A resend that names no table may be of any.
+    WHERE d.outbox IN (letter_keys.outbox, '') AND d.status IN ('pending', 'replaying', 'held', 'dead')
+    LIMIT 1001
+  )
+  SELECT coalesce(jsonb_object_agg(key, NULL::int), '{}') FROM letter, unnest(keys) key WHERE key IS NOT NULL
+  HAVING (SELECT count(*) FROM letter) <= 1000
+$$;
+COMMENT ON FUNCTION walpost.letter_keys IS 'internal: the names of the rows of a table that may have an open dead letter';
+
+-- OFFSET 0 leaves only the indexes of the two values to the planner. Statistics from before an incident make that of the open dead
+-- letters look empty, and each call would read it whole.
+CREATE FUNCTION walpost.has_open_letter(outbox text, event_id text, order_by text) RETURNS boolean
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+  SELECT EXISTS (
+    SELECT FROM (
+      SELECT d.outbox, d.status FROM walpost.dead_letter d WHERE d.event_id = has_open_letter.event_id
+      UNION ALL SELECT d.outbox, d.status FROM walpost.dead_letter d WHERE d.order_by = has_open_letter.order_by
+      OFFSET 0
+    ) letter
+    WHERE letter.outbox IN (has_open_letter.outbox, '') AND letter.status IN ('pending', 'replaying', 'held', 'dead'))
+$$;
+COMMENT ON FUNCTION walpost.has_open_letter IS 'internal: whether a row has an open dead letter';
+
+--
+-- Clean-up: the proof. A row may be removed if every slot had published it `keep` ago, and it has no open dead letter.
+--
+-- Nothing is stored for each row. Its xmin, the transaction that wrote it, is compared with two limits:
+-- * A horizon is an LSN with the oldest transaction that was open there. Table walpost.mark has them. A slot that has confirmed that
+--   LSN has passed all rows of older transactions.
+-- * A slot's beginning is the first transaction whose rows it has. It has passed earlier rows without publishing them.
+--
+-- A group is a destination that needs all rows. Its shards are slots that divide the rows among them.
+-- sql/queries/cleanup/delete_published.sql has the DELETE that calls walpost.proof and walpost.verdict.
+--
+
+-- How far has each slot published the table? Returns the slot's position: the LSN that it had confirmed `keep` ago.
+-- A slot without a position has a NULL there, and no row may be removed then. Despite its name, the function returns no horizons.
+CREATE FUNCTION walpost.horizon(outbox regclass, keep interval DEFAULT '0') RETURNS TABLE (slot text, lsn pg_lsn, at timestamptz)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT needed.slot, stood.lsn, stood.at
+  FROM walpost.slots_of(horizon.outbox) needed
+    -- A slot has a position only if all of this holds.
+    LEFT JOIN walpost.slot s ON s.slot = needed.slot
+      -- It was created completely, and for this very table.
+      AND s.state = 'ready' AND needed.has_this_table
+      -- The server still has the slot and its WAL, and nobody else has moved it beyond the LSN that walpost reserved.
+      AND EXISTS (SELECT FROM pg_replication_slots actual
+        WHERE actual.slot_name = s.slot AND actual.database = current_database() AND actual.wal_status <> 'lost'
+          AND actual.confirmed_flush_lsn <= s.reserved_lsn)
+      -- Each of its backfills has ended: it has read its table for the last time, and the slot has confirmed that.
+      AND NOT EXISTS (SELECT FROM walpost.backfill b
+        WHERE b.slot = s.slot AND (NOT b.reads_again AND b.read_to <= s.confirmed_lsn) IS NOT TRUE)
+    LEFT JOIN LATERAL (
+      -- Without keep, that is where it stands now.
+      SELECT s.confirmed_lsn, s.updated_at WHERE keep <= interval '0' AND s.confirmed_lsn IS NOT NULL
+      UNION ALL
+      -- With keep, it is the newest recorded position that is old enough.
+      SELECT * FROM walpost.past_position(s.slot, s.life, s.consistent_point, now() - keep) WHERE keep > interval '0'
+    ) stood (lsn, at) ON true
+$$;
+COMMENT ON FUNCTION walpost.horizon IS 'where each slot of an outbox table stood that long ago; NULL: no row may be removed';
+
+-- Which rows had all slots published `keep` ago? Returns the position of the slowest slot, and the xid of the newest horizon up to there.
+-- Each row of an older transaction has committed below that position. xid is NULL if there is no such horizon.
+-- It returns no row while a slot holds all rows back.
+CREATE FUNCTION walpost.passed_mark(outbox regclass, keep interval) RETURNS TABLE (lsn pg_lsn, xid xid8)
+LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH slowest AS (
+    SELECT min(lsn) AS lsn FROM walpost.horizon(passed_mark.outbox, passed_mark.keep)
+    HAVING bool_and(lsn IS NOT NULL)
+      -- A recovery may have left old rows for a later check. Until that has ended, the slot may have passed a row without publishing it.
+      AND bool_and(slot NOT IN (SELECT b.slot FROM walpost.backfill b WHERE b.later_check IS NOT NULL))
+  )
+  SELECT slowest.lsn,
+    (SELECT h.xid FROM walpost.mark h
+      WHERE h.lsn <= slowest.lsn
+        -- A horizon that was restored from a dump has the transaction numbers of another cluster. The restore has written its row,
+        -- and not the transaction that the row names.
+        AND h.xmin = h.written_by::xid
+        -- The restore's own number can equal that one by chance. But it writes all horizons in one transaction, and walpost only one.
+        AND NOT EXISTS (SELECT FROM walpost.mark other WHERE other.xmin = h.xmin AND other.lsn <> h.lsn)
+      ORDER BY h.lsn DESC LIMIT 1
+    ) AS xid
+  FROM slowest
+$$;
+COMMENT ON FUNCTION walpost.passed_mark IS 'internal: the LSN that every slot of an outbox table had passed that long ago, and the transaction of the last horizon there';
+
+-- Which rows were in the table before it was published? Each slot has a beginning, and this chooses the one that counts for the table.
+-- It returns no row if none can be trusted. All rows then count as being from before the slot.
+CREATE FUNCTION walpost.coverage(outbox regclass) RETURNS TABLE (root oid, name text, since_xid xid8, above text, order_by text)
+LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH of_slot AS MATERIALIZED (
+    SELECT * FROM walpost.beginnings_of(coverage.outbox)
+  ), of_whole_table AS (
+    -- Step 1: a slot without shards has all rows from its beginning on, and a set of shards from that of its latest shard.
+    SELECT * FROM of_slot WHERE shards = 1
+    UNION ALL (
+      SELECT DISTINCT ON (root, group_name, shards) * FROM of_slot WHERE shards > 1
+      ORDER BY root, group_name, shards, since_xid DESC, slot)
+  ), group_with_several_wheres AS (
+    SELECT group_name FROM of_slot GROUP BY group_name HAVING count(DISTINCT where_setting) > 1
+  ), of_group AS (
+    -- Step 2: within a group, one of those is enough to publish a row. So the earliest counts.
+    -- But with different settings `where` they do not have the same rows, and then the latest counts.
+    SELECT DISTINCT ON (group_name) * FROM of_whole_table
+    ORDER BY group_name,
+      CASE WHEN group_name IN (SELECT group_name FROM group_with_several_wheres) THEN since_xid END DESC,
+      since_xid, root, shards, slot
+  ), set_with_several_filters AS (
+    -- Shards whose filters differ in more than their number leave rows out.
+    SELECT FROM of_slot WHERE shards > 1 GROUP BY root, group_name, shards HAVING count(DISTINCT common_filter) > 1
+  )
+  -- Step 3: every group must have published a row. So the latest group counts.
+  SELECT root, name, since_xid, above, order_by FROM of_group
+  WHERE NOT EXISTS (SELECT FROM set_with_several_filters)
+  ORDER BY since_xid DESC, group_name LIMIT 1
+$$;
+COMMENT ON FUNCTION walpost.coverage IS 'internal: which rows an outbox table may have held before its first slot';
+
+-- Which rows did each partition hold before it was attached? The stream lacks those. A table without partitions counts as its only one.
+-- since_xid, above and order_by are as in walpost.beginnings_of.
+CREATE FUNCTION walpost.partition_coverage(outbox regclass)
+RETURNS TABLE (partition oid, attached xid8, since_xid xid8, above text, order_by text, is_recorded boolean)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH RECURSIVE tree (oid) AS (
+    -- Not pg_partition_tree, which also returns partitions that the statement's snapshot does not show as attached.
+    SELECT partition_coverage.outbox::oid
+    UNION ALL SELECT i.inhrelid FROM tree t JOIN pg_inherits i ON i.inhparent = t.oid
+      WHERE (SELECT c.relispartition FROM pg_class c WHERE c.oid = i.inhrelid)
+  ), leaf AS MATERIALIZED (
+    SELECT t.oid,
+      -- The first transaction after the one that attached it. NULL for a table that is no partition.
+      walpost.attached(t.oid) AS attached,
+      -- The transaction that created it. No DDL updates the catalogue row of a system column, such as that with number -1.
+      (SELECT walpost.writer(a.xmin) FROM pg_attribute a WHERE a.attrelid = t.oid AND a.attnum = -1) AS created
+    FROM tree t WHERE (SELECT c.relkind <> 'p' FROM pg_class c WHERE c.oid = t.oid)
+  )
+  SELECT leaf.oid, leaf.attached, coalesce(recorded.since_xid, leaf.attached, '0') AS since_xid,
+    -- An empty bound says that the partition had no rows of its own, and NULL that it may have had any.
+    CASE
+      WHEN recorded.partition IS NOT NULL THEN recorded.above
+      WHEN leaf.attached IS NULL THEN ''
+      -- It was attached before the slot began, so the table's bound includes its rows.
+      WHEN leaf.attached <= (SELECT c.since_xid FROM walpost.coverage(partition_coverage.outbox) c) THEN ''
+      -- One transaction has created and attached it, and since_xid excludes what that one wrote.
+      WHEN leaf.attached::text::bigint = leaf.created::text::bigint + 1 THEN ''
+    END AS above,
+    recorded.order_by, recorded.partition IS NOT NULL AS is_recorded
+  -- A record is void once its partition was attached again.
+  FROM leaf LEFT JOIN walpost.covered_partition recorded ON recorded.partition = leaf.oid AND recorded.attached = leaf.attached
+$$;
+COMMENT ON FUNCTION walpost.partition_coverage IS 'internal: which rows each partition of an outbox table may have held before it was attached';
+
+-- Gathers those answers as the limits that walpost.verdict compares a row with. It returns one row for each partition.
+CREATE FUNCTION walpost.proof(outbox regclass, keep interval, order_by text) RETURNS SETOF walpost.bounds
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH beginning AS MATERIALIZED (
+    SELECT * FROM walpost.coverage(proof.outbox)
+  ), order_column AS MATERIALIZED (
+    SELECT * FROM walpost.order_column((SELECT root FROM beginning), proof.order_by)
+  ), passed_now AS MATERIALIZED (
+    SELECT passed.xid FROM walpost.passed_mark(proof.outbox, interval '0') passed
+    -- A horizon from before the table's beginning says nothing of its rows.
+    WHERE passed.xid > (SELECT since_xid FROM beginning)
+      -- An open dead letter with neither an event id nor an order_by could belong to any row.
+      AND walpost.nameless_letter(proof.outbox) IS NULL
+  ), passed_keep_ago AS MATERIALIZED (
+    SELECT * FROM walpost.passed_mark(proof.outbox, proof.keep)
+  )
+  SELECT part.partition,
+    beginning.name AS outbox,
+    pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS next_xid,
+    -- A row must be later than both the table's beginning and its partition's. Without a beginning, no row is.
+    CASE WHEN beginning.since_xid IS NOT NULL THEN greatest(beginning.since_xid, part.since_xid)::text::bigint END AS since_xid,
+    (SELECT xid::text::bigint FROM passed_now) AS published_xid,
+    (SELECT xid::text::bigint FROM passed_keep_ago) AS old_xid,
+    order_column.type AS order_type,
+    -- It must also lie above both their bounds.
+    greatest(
+      walpost.bound_number(beginning.above, beginning.order_by, proof.order_by, order_column.type),
+      walpost.bound_number(part.above, part.order_by, proof.order_by, order_column.type)) AS above,
+    -- These two are subqueries, so that the server computes them once for all partitions.
+    (SELECT walpost.number_before((SELECT sequence FROM order_column), (SELECT lsn FROM passed_keep_ago))) AS old_number,
+    (SELECT walpost.letter_keys((SELECT name FROM beginning))) AS letter_keys
+  FROM walpost.partition_coverage(proof.outbox) part
+    LEFT JOIN beginning ON true
+    LEFT JOIN order_column ON true
+$$;
+COMMENT ON FUNCTION walpost.proof IS 'the first argument of walpost.verdict, for each partition of an outbox table; join on partition = tableoid';
+
+-- May this row be removed? The first case that fits decides. A limit that is not known is NULL, and a comparison with it proves nothing.
+--
+-- An UPDATE or a rewrite of the table gives a row a new xmin, but no new order_by. So either of the two can prove that a row is old,
+-- and both must show that it came after the slot.
+CREATE FUNCTION walpost.verdict(p walpost.bounds, row_xmin xid, order_by text, event_id text) RETURNS text
+LANGUAGE sql STABLE RETURN CASE
+  -- It was written after the slot began, and the slots have not published it yet, or not `keep` ago.
+  WHEN walpost.full_xid(row_xmin, p.next_xid) >= p.since_xid
+    AND (walpost.full_xid(row_xmin, p.next_xid) < p.published_xid
+      AND (walpost.full_xid(row_xmin, p.next_xid) < p.old_xid OR walpost.order_number(order_by, p.order_type) <= p.old_number)
+    ) IS NOT TRUE
+    THEN 'not_old_enough'
+  -- Its event is an open dead letter. letter_keys only spares most rows the look-up.
+  WHEN (p.letter_keys IS NULL OR p.letter_keys ?| ARRAY[event_id, order_by])
+    AND walpost.has_open_letter(p.outbox, event_id, order_by)
+    THEN 'with_letter'
+  -- It was written after the slot began, so the first case has found it published and old. And it is no earlier row with a new xmin:
+  -- there were no earlier rows, or its order_by is above theirs.
+  WHEN walpost.full_xid(row_xmin, p.next_xid) >= p.since_xid
+    AND (p.above IS NULL OR walpost.order_number(order_by, p.order_type) > p.above)
+    THEN 'removable'
+  -- The stream may never have contained it.
+  ELSE 'before_slot' END;
+COMMENT ON FUNCTION walpost.verdict IS 'whether a row of an outbox table may be removed: removable, not_old_enough, with_letter or before_slot';
 
 --
 -- Triggers
@@ -1391,3 +1506,6 @@ CREATE TRIGGER empty_message_setting AFTER TRUNCATE ON walpost.slot EXECUTE FUNC
 REVOKE ALL ON ALL TABLES IN SCHEMA walpost FROM PUBLIC;
 
 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA walpost FROM PUBLIC;
+
+-- It only computes. walpost.verdict calls it with the privileges of a user's job, whose grants need not name it.
+GRANT EXECUTE ON FUNCTION walpost.full_xid TO PUBLIC;
