@@ -119,7 +119,7 @@ impl Shard {
     }
 
     /// Returns what `where` has added to such a filter, as the server prints it without a shard.
-    /// `walpost.coverage` does the same.
+    /// `walpost.beginnings_of` does the same.
     pub fn other_part(self, filter: &str) -> Option<&str> {
         match filter.split_once(&self.printed_remainder())?.1 {
             "" => Some(""),

@@ -36,10 +36,8 @@ pub struct StatusObject {
     pub retained_bytes: Option<u64>,
     pub wal_status: Option<String>,
     pub safe_wal_size: Option<i64>,
-    #[serde(default)]
     pub wal: Wal,
-    /// `null` without a publisher, or with one of a version that does not report it.
-    #[serde(default)]
+    /// `null` without a publisher.
     pub lag: Option<Lag>,
     /// What the database shows, where no active publisher reports `lag`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -58,7 +56,6 @@ pub struct StatusObject {
     pub dead_letters: Option<DeadLetterCounts>,
     pub held_keys: Option<u64>,
     /// Rows of a table that are published before the stream; `null` without any.
-    #[serde(default)]
     pub backfill: Option<Backfill>,
     /// One for each table whose older rows an automatic recovery has not searched.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -71,25 +68,18 @@ pub struct StatusObject {
     pub marking: Vec<MarkingStatus>,
     pub last_error: Option<String>,
     /// As `/ready` says; `null` where the slot is read by a process that does not answer here.
-    #[serde(default)]
     pub ready: Option<bool>,
     /// Why it is not ready, or not known to be.
-    #[serde(default)]
     pub reason: Option<String>,
     /// Of the publisher, as are the next two.
-    #[serde(default)]
     pub version: Option<String>,
-    #[serde(default)]
     pub started_at: Option<Timestamp>,
-    #[serde(default)]
     pub last_error_at: Option<Timestamp>,
     /// How often the slot was taken over, and how often it was created.
-    #[serde(default)]
     pub epoch: Option<i64>,
-    #[serde(default, rename = "life")]
+    #[serde(rename = "life")]
     pub generation: Option<i32>,
     /// That of the process that answers, whatever this configuration says.
-    #[serde(default)]
     pub guarantee: Option<Guarantee>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub receipt_doubts: Vec<ReceiptDoubt>,
@@ -271,17 +261,12 @@ impl PublisherPart {
     /// In another process, which asked the publisher. `None` when what answered watches another
     /// slot or another cluster. A publisher without a connection names no cluster, and its reason
     /// is what the operator needs.
-    pub fn from_answer(mut answer: StatusObject, names: &Names, facts: &SlotFacts) -> Option<Self> {
+    pub fn from_answer(answer: StatusObject, names: &Names, facts: &SlotFacts) -> Option<Self> {
         let same = answer.slot == names.slot
             && answer
                 .server
                 .as_ref()
                 .is_none_or(|s| s.system_identifier == facts.server.system_identifier);
-        if answer.lag.is_none() {
-            // Up to 0.4.0 a publisher says this of a lag that grows, too.
-            let cause = &mut answer.wal.cause;
-            cause.take_if(|cause| cause.starts_with("catching up"));
-        }
         same.then_some(PublisherPart {
             role: answer.role,
             received_lsn: answer.received_lsn,
@@ -315,7 +300,7 @@ impl PublisherPart {
 
     /// Returns whether `lag` says which standby servers the slot waits for.
     pub fn reports_standbys(&self) -> bool {
-        self.role == RoleName::Publisher && self.lag.is_some()
+        self.role == RoleName::Publisher
     }
 }
 
@@ -518,19 +503,6 @@ mod tests {
         let answer = object(&names(), None, None, Some(&unconnected));
         let taken = PublisherPart::from_answer(answer, &names(), &standby).unwrap();
         assert_eq!(taken.not_ready, unconnected.not_ready);
-    }
-
-    #[test]
-    fn the_time_of_an_older_publisher_is_not_repeated() {
-        let mut old = json!(object(&names(), Some(&facts()), None, Some(&publisher())));
-        old.as_object_mut().unwrap().remove("lag");
-        old["drain_eta_seconds"] = json!(68.0);
-        old["wal"]["cause"] = json!("catching up (ETA 68 s)");
-        let old = serde_json::from_value(old).unwrap();
-        let taken = PublisherPart::from_answer(old, &names(), &facts());
-        let shown = object(&names(), Some(&facts()), None, taken.as_ref());
-        assert_eq!(shown.ready, Some(true));
-        assert_eq!((shown.drain_eta_seconds, shown.wal.cause), (None, None));
     }
 
     #[test]

@@ -34,6 +34,9 @@ pub const UPGRADE: &str = include_str!("../../sql/templates/migration.sql");
 /// The version that this binary works with.
 pub const VERSION: i32 = MIGRATIONS.len() as i32;
 
+/// The version of release 0.10.0. The last migration admits no binary that was built for an older one.
+pub const OLDEST_ADMITTED: i32 = 11;
+
 /// The one released version of the older numbering, which had no column `readable_from`. [`version`]
 /// returns versions of that numbering as negative numbers, so that they come before version 1.
 pub const OLDER_6: i32 = -6;

@@ -20,7 +20,7 @@ WITH resend AS MATERIALIZED (
   FROM resend t, LATERAL (SELECT id FROM walpost.dead_letter WHERE id = t.id AND (status = 'held') IS TRUE FOR UPDATE SKIP LOCKED) r
   WHERE NOT t.has_open_original
 ), needless AS (
-  -- The event is published. Version 0.3.0 does that, and leaves its resend held.
+  -- The event is published: an original that was not held itself can be replayed or retried while its resend waits.
   UPDATE walpost.dead_letter
   SET status = 'ignored' /* after Ignore */, held_behind = NULL, acted_by = session_user, acted_at = pg_catalog.clock_timestamp()
   WHERE id = ANY (ARRAY(SELECT id FROM orphan WHERE original_status = 'resolved'))

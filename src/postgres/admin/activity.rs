@@ -19,6 +19,16 @@ pub async fn has_publisher(client: &Client, slot: &str) -> anyhow::Result<bool> 
     Ok(rows.map_err(explain)?[0].try_get(0)?)
 }
 
+/// Lists the recorded slots that are being read, or whose publisher is connected. It works with each version of schema `walpost`.
+pub async fn slots_with_publisher(client: &Client) -> anyhow::Result<Option<String>> {
+    let text = "SELECT pg_catalog.string_agg(s.slot, ', ' ORDER BY s.slot) FROM walpost.slot s
+        WHERE s.slot IN (SELECT slot_name FROM pg_catalog.pg_replication_slots WHERE active AND database = pg_catalog.current_database())
+          OR pg_catalog.left('walpost:' || s.slot, 63) IN (
+            SELECT application_name FROM pg_catalog.pg_stat_activity WHERE datname = pg_catalog.current_database())";
+    let row = client.query_typed_one(text, &[]).await.map_err(explain)?;
+    Ok(row.try_get(0)?)
+}
+
 /// Whose transactions [`await_writers`] waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Databases {

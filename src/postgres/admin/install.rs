@@ -185,6 +185,16 @@ pub async fn make_schema(
         let restored = || format!("took over the empty schema walpost, version {from}");
         return Ok(recorded.is_none().then(restored));
     }
+    // If this role may not read the slots, the migration fails too, and names the fix.
+    if from != 0
+        && from < schema_version::OLDEST_ADMITTED
+        && let Ok(Some(slots)) = activity::slots_with_publisher(client).await
+    {
+        tracing::warn!(
+            "slot {slots} has a publisher of a release before 0.10.0, which cannot use the migrated schema: stop it, and start this \
+             release instead. Its events wait in the slot until then"
+        );
+    }
     let migration = schema_version::migration(schema_version::MIGRATIONS, from, exists);
     if let Err(error) = migrate(client, &migration, timeout).await {
         if is_lock_conflict(&error) {

@@ -215,8 +215,8 @@ impl Peers {
         all.filter(|peer| peer.count() != self.own_count())
     }
 
-    /// Returns the number of shards that has the turn. An earlier release records none: its layout
-    /// is the one that published last, or else the oldest.
+    /// Returns the number of shards that has the turn. None is recorded before the end of the first `init`, or in a slot
+    /// from before schema version 5. Then it is the layout that published last, or else the oldest.
     pub fn active(&self) -> Option<u8> {
         let rank = |peer: &&Peer| (peer.turn, peer.progress, Reverse(peer.begins));
         self.all.iter().max_by_key(rank).map(Peer::count)

@@ -242,7 +242,7 @@ fn a_resend_whose_original_is_closed_is_not_sent_by_itself_and_holds_nothing() {
     );
     act(&scene, "ignore(1, 'given up')");
     act(&scene, "ignore(3, 'resent')");
-    // Version 0.3.0 publishes an original although its resend is held.
+    // With `on_poison = "skip"`, a retry can publish an original while its resend is held.
     scene
         .sql
         .run("UPDATE walpost.dead_letter SET status = 'resolved' WHERE id = 2");

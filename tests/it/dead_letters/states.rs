@@ -104,7 +104,7 @@ fn conditions(sql: &Sql) {
     let objects = sql.typed(
         "SELECT indexname::text, indexdef FROM pg_indexes WHERE schemaname = 'walpost' AND indexdef LIKE '%WHERE%status%'
         UNION ALL SELECT 'open_event', pg_get_viewdef('walpost.open_event')
-        UNION ALL SELECT f, pg_get_functiondef(('walpost.' || f)::regproc) FROM unnest('{nameless_letter, has_open_letter, proof}'::text[]) AS f",
+        UNION ALL SELECT f, pg_get_functiondef(('walpost.' || f)::regproc) FROM unnest('{nameless_letter, has_open_letter, letter_keys}'::text[]) AS f",
     );
     assert!(objects.len() > 2, "no partial index was found");
     for object in objects {

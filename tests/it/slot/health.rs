@@ -4,7 +4,7 @@ use std::process::{Child, Command};
 
 use walpost::{
     core::wal::position::Lsn,
-    postgres::schema_version::{MIGRATIONS, VERSION, migration},
+    postgres::schema_version::{MIGRATIONS, OLDEST_ADMITTED, VERSION, migration},
 };
 
 use crate::harness::{
@@ -48,7 +48,7 @@ fn a_newer_schema_is_worked_with_if_it_says_so_and_any_other_is_refused() {
         "SELECT concat_ws(' ', version, readable_from, later) FROM walpost.meta, walpost.slot";
     assert_eq!(
         scene.sql.column(seen),
-        [format!("{} {VERSION} 7", VERSION + 1)]
+        [format!("{} {OLDEST_ADMITTED} 7", VERSION + 1)]
     );
     scene.insert("a", 1);
     scene.insert_row(&[("headers", "'[1]'")]);

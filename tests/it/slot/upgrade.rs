@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 use walpost::postgres::{
-    schema_version::{MIGRATIONS, VERSION, migration},
+    schema_version::{MIGRATIONS, OLDEST_ADMITTED, VERSION, migration},
     slot::position,
 };
 
@@ -101,6 +101,8 @@ fn opens_whole((scene, walpost): (Scene, Walpost), tables: &[&str]) {
     walpost.command(&["init"]).expect(0, &["migrated schema"]);
 
     assert_eq!(scene.confirmed(), position);
+    let admitted = scene.sql.number("SELECT readable_from FROM walpost.meta");
+    assert_eq!(admitted, i64::from(OLDEST_ADMITTED));
     for (table, before) in tables.iter().zip(before) {
         let after = rows(&scene, table);
         assert!(!before.is_empty() && after.len() >= before.len(), "{table}");
@@ -237,7 +239,11 @@ fn emit_still_fails_after_the_migration_if_no_slot_takes_its_event() {
     scene
         .sql
         .run("UPDATE walpost.slot SET takes_messages = false");
-    walpost.command(&["init"]).expect(0, &["migrated schema"]);
+    // This session stands for a publisher that the migration locks out.
+    let name = format!("SET application_name = 'walpost:{}'", scene.tag);
+    scene.sql.run(&name);
+    let words = ["migrated schema", "a release before 0.10.0"];
+    walpost.command(&["init"]).expect(0, &words);
     let emit = "SELECT walpost.emit('order', 'a', 'T', '{}')";
     assert!(scene.sql.try_rows(emit).is_err());
     scene.sql.run("TRUNCATE walpost.slot");
