@@ -1242,13 +1242,13 @@ COMMENT ON FUNCTION walpost.bound_number IS 'internal: the order_by up to which 
 
 -- Returns a number up to which a sequence had handed out all its values before an LSN. NULL: none is known.
 CREATE FUNCTION walpost.number_before(sequence oid, up_to pg_lsn) RETURNS numeric
-LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+LANGUAGE sql STABLE STRICT SET search_path = pg_catalog, pg_temp SET jit = off AS $$
   WITH reading AS MATERIALIZED (
     -- Each horizon has the last values of the sequences.
     SELECT h.lsn, (h.numbers ->> sequence::text)::numeric AS last_value,
       -- With a cache or with steps, a later row can get a lower number than that.
       sequence::bigint <> ALL (h.uneven_sequences) AS counts_by_one
-    FROM walpost.mark h WHERE sequence IS NOT NULL AND h.numbers ? sequence::text
+    FROM walpost.mark h WHERE h.numbers ? sequence::text
   )
   -- The last reading up to the LSN counts, or a lower one if the sequence was restarted since.
   SELECT min(last_value) FROM reading WHERE lsn >= (SELECT max(lsn) FROM reading WHERE counts_by_one AND lsn <= up_to)
@@ -1359,7 +1359,7 @@ $$;
 COMMENT ON FUNCTION walpost.passed_mark IS 'internal: the LSN that every slot of an outbox table had passed that long ago, and the transaction of the last horizon there';
 
 -- Which rows were in the table before it was published? Each slot has a beginning, and this chooses the one that counts for the table.
--- It returns no row if none can be trusted. All rows then count as being from before the slot.
+-- It returns no row if none can be trusted. All rows then count as being from before the slot. walpost.beginnings_of explains the columns.
 CREATE FUNCTION walpost.coverage(outbox regclass) RETURNS TABLE (root oid, name text, since_xid xid8, above text, order_by text)
 LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
   WITH of_slot AS MATERIALIZED (
