@@ -33,6 +33,7 @@ import settings
 import steady
 import sync_standby
 import unrelated
+import whole_way
 import width
 from processes import Stopwatch, busy, having
 from proxy import Proxy
@@ -44,7 +45,9 @@ class Bench:
         self.options, self.work = options, Path(os.environ["BENCH_WORK"])
         self.stamp, self.topics = time.strftime("%H%M%S"), itertools.count()
         self.proxy = Proxy()
-        self.postgres = Postgres(self.proxy, options.postgres_round_trip)
+        self.postgres = Postgres(self.proxy, options.postgres_round_trip, tls=options.tls)
+        if options.what == "whole-way":
+            self.read_model = Postgres(self.proxy, options.postgres_round_trip, "read_model", options.tls)
         self.properties = dict(p.split("=", 1) for p in options.property)
         if options.what == "rabbitmq":
             self.kafka, self.rabbitmq = None, rabbitmq.RabbitMq(self.proxy, options.round_trip)
@@ -115,6 +118,7 @@ def main():
         "steady": (steady.run, steady.table),
         "sync-standby": (sync_standby.run, sync_standby.table),
         "unrelated": (unrelated.run, unrelated.table),
+        "whole-way": (whole_way.run, pairs.table),
         "width": (width.run, width.table),
     }[bench.options.what]
     if bench.options.against and table not in (pairs.table, exactly_once.table, memory.table, sync_standby.table):

@@ -5,7 +5,7 @@ import os
 from typing import Any
 
 # The cases that compare builds, and those that can have distant servers.
-PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq", "sync-standby"]
+PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq", "sync-standby", "whole-way"]
 DISTANT = [*PAIRED, "memory", "steady"]
 CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", "headline", "held-key", "marking", "resources", "scale", "service", "settings",
                 "unrelated", "width"])
@@ -23,18 +23,19 @@ PARTS = {
 CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "catch-up": {"round-trip": 5, "postgres-round-trip": 5, "partitions": 3, "held": 500, "seconds": 60},
     "exactly-once": {"rows": 200_000, "rate": 300, "seconds": 30, "warm-up": 15_000, "idle-wait": 2},
-    "headline": {"rows": 200_000, "seconds": 15, "warm-up": 45_000, "idle-wait": 3},
+    "headline": {"rows": 200_000, "seconds": 15, "warm-up": 45_000, "idle-wait": 3, "tls": True, "remote": True},
     "held-key": {"postgres-round-trip": 10, "partitions": 1, "seconds": 120, "idle-wait": 3},
     "marking": {"old": 5_000_000, "seconds": 30},
     "memory": {"seconds": 40},
     "service": {"seconds": 120, "runs": 1},
     "sync-standby": {"rows": 100_000, "rate": 500, "seconds": 4, "idle-wait": 1},
+    "whole-way": {"idle-wait": 1},
     "width": {"round-trip": 20},
 }
 # Rows in each transaction of the backlogs of exactly-once.
 BACKLOG_PER_TX = 100
 DEBEZIUMS = ["debezium", "debezium-tuned"]
-PEERS = {"drain": ["pg_recvlogical", "floor", *DEBEZIUMS], "latency": DEBEZIUMS, "steady": DEBEZIUMS, "consume": ["debezium"]}
+PEERS = {"drain": ["pg_recvlogical", "floor", *DEBEZIUMS], "latency": DEBEZIUMS, "steady": DEBEZIUMS, "consume": ["debezium"], "whole-way": ["debezium"]}
 
 
 def above_zero(text: str) -> int:
@@ -89,7 +90,7 @@ def without(cases: list[str], *left_out: str) -> list[str]:
 # For each option: the cases that use it, its default, and how argparse reads it.
 OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "rows": (["avro", "consume", "drain", "exactly-once", "headline", "rabbitmq", "resources", "scale", "settings", "sync-standby"], 300_000, {"type": above_zero}),
-    "payload": (without(CASES, "audit", "catch-up", "consume", "held-key", "service", "width"), 320, {"type": above_zero}),
+    "payload": (without(CASES, "audit", "catch-up", "consume", "held-key", "service", "whole-way", "width"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
     "runs": (without(CASES, "cleanup", "growth", "held-key", "marking", "width"), 3, {"type": above_zero}),
@@ -99,11 +100,13 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "round-trip": ([*DISTANT, "width"], 0, {"type": milliseconds}),
     "postgres-round-trip": ([*DISTANT, "held-key"], 0, {"type": milliseconds}),
     "partitions": (without(CASES, "growth", "headline", "held-key", "rabbitmq", "service", "width"), 8, {"type": above_zero}),
-    "brokers": ([*without(PAIRED, "rabbitmq"), "width"], 1, {"type": int, "choices": [1, 3]}),
+    "brokers": ([*without(PAIRED, "rabbitmq", "whole-way"), "width"], 1, {"type": int, "choices": [1, 3]}),
     "tls": ([*without(DISTANT, "rabbitmq"), "width"], False, {"action": "store_true"}),
+    "remote": (["drain", "latency", "steady", "whole-way"], False, {"action": "store_true"}),
+    "rates": (["whole-way"], [200, 1000], {"type": counts}),
     "rate": (["cleanup", "exactly-once", "latency", "marking", "sync-standby"], 1000, {"type": above_zero}),
-    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "marking", "memory", "service", "steady", "sync-standby"],
-                15, {"type": above_zero}),
+    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "marking", "memory", "service", "steady", "sync-standby",
+                 "whole-way"], 15, {"type": above_zero}),
     "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),
@@ -146,8 +149,8 @@ def parse() -> argparse.Namespace:
     given.peers = [] if given.peer == "none" else given.peer.split(",")
     if not all(peer in PEERS[given.what] for peer in given.peers):
         parser.error(f"--peer of {given.what} is none or one of {', '.join(PEERS[given.what])}")
-    if given.what != "latency" and len(given.peers) + bool(given.against) > 1:
-        parser.error(f"{given.what} takes one --peer or --against; only latency takes several")
+    if given.what not in ("latency", "whole-way") and len(given.peers) + bool(given.against) > 1:
+        parser.error(f"{given.what} takes one --peer or --against; only latency and whole-way take several")
     if given.what == "catch-up" and not given.postgres_round_trip:
         parser.error("--postgres-round-trip must be above 0, because the proxy counts the round trips")
     if given.what == "width" and not given.round_trip:
@@ -174,4 +177,5 @@ def parse() -> argparse.Namespace:
 if __name__ == "__main__":
     options = parse()
     is_proxied = options.round_trip or options.what == "held-key" or "slow-link" in (options.parts or [])
-    print(options.what, options.peer, options.brokers, "SSL" if options.tls else "PLAINTEXT", "yes" if is_proxied else "", ",".join(options.parts or []), sep="|")
+    print(options.what, options.peer, options.brokers, "SSL" if options.tls else "PLAINTEXT", "yes" if is_proxied else "", ",".join(options.parts or []),
+          "yes" if options.remote else "", sep="|")

@@ -7,10 +7,10 @@
 # broker_folder NODE
 broker_folder() { if [ "$1" = 1 ]; then echo "$dir/services"; else echo "$dir/broker-$1"; fi; }
 
-# Exports BENCH_CERTIFICATE, which is self-signed.
+# Exports BENCH_CERTIFICATE, which is self-signed, and BENCH_KEY. PostgreSQL uses them too.
 make_certificate() {
   need_commands openssl:openssl
-  export BENCH_CERTIFICATE=$work/certificate.pem
+  export BENCH_CERTIFICATE=$work/certificate.pem BENCH_KEY=$work/broker.pem
   (umask 077 && slowly "making a certificate" openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=bench \
     -addext subjectAltName=IP:127.0.0.1 -keyout "$work/broker.pem" -out "$BENCH_CERTIFICATE")
   cat "$BENCH_CERTIFICATE" >> "$work/broker.pem"

@@ -13,10 +13,13 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 from publisher import free_port
 
 WAIT_SECONDS = 180
+# The name of the worker that runs the JDBC sink, which needs the libraries of an earlier version.
+SINK = "debezium-sink"
 # Its default is a quarter of the machine's memory, which would be measured instead.
 HEAP = "-Xmx1g"
 # What `debezium-tuned` adds to the two files: a poll of 2 ms instead of 500, larger batches, and an idempotent producer as ours is.
@@ -70,8 +73,9 @@ class Connect:
         file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
         logging = f"-Dlog4j2.configurationFile={os.environ['BENCH_ROOT']}/scripts/lib/services/kafka/log4j2.properties"
         main = "org.apache.kafka.connect.cli." + ("ConnectDistributed" if is_exactly_once else "ConnectStandalone")
+        jars = os.environ["BENCH_SINK" if peer == SINK else "BENCH_DEBEZIUM"]
         with open(self.log, "wb") as log:
-            self.process = subprocess.Popen(["java", HEAP, "-cp", f"{os.environ['BENCH_DEBEZIUM']}/*", logging, main, file], stdout=log, stderr=log)
+            self.process = subprocess.Popen(["java", HEAP, "-cp", f"{jars}/*", logging, main, file], stdout=log, stderr=log)
 
     def request(self, method: str, path: str, body: dict[str, str] | None = None) -> bool:
         """Returns False if the worker is still starting or rebalancing."""
@@ -98,6 +102,7 @@ class Connect:
         """Creates a connector for the benchmark's database, and returns its name."""
         parts = self.bench.postgres.parts
         server = {"HOST": parts["host"], "PORT": parts["port"], "USER": parts["user"], "PASSWORD": parts["password"], "DATABASE": parts["dbname"]}
+        server["URL"] = f"jdbc:postgresql://{parts['host']}:{parts['port']}/{parts['dbname']}?{urlencode(self.bench.postgres.security)}"
         # The worker stores offsets by the name, so each connector needs a new one.
         name: str = self.bench.new_topic()
         settings = read_settings(file, {**server, **values}) | dict(more) | {"name": name}
@@ -106,7 +111,8 @@ class Connect:
         return name
 
     def create_source(self, slot: str, topic: str) -> str:
-        return self.create("connector.properties", {"SLOT": slot, "TOPIC": topic}, self.source_settings)
+        security = {f"database.{name}": value for name, value in self.bench.postgres.security.items()}
+        return self.create("connector.properties", {"SLOT": slot, "TOPIC": topic}, self.source_settings | security)
 
     @contextmanager
     def publishing(self, slot: str, topic: str) -> Iterator[int]:

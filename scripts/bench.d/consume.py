@@ -10,6 +10,7 @@ import uuid
 from contextlib import contextmanager
 from functools import cache
 
+import connect
 import processes
 import warming
 from confluent_kafka import Producer
@@ -27,6 +28,8 @@ DOCUMENT_BYTES = 100_000
 POLL = 0.25
 # A plain insert fails on a duplicate.
 UPSERT = {"insert.mode": "upsert", "primary.key.mode": "record_value", "primary.key.fields": "id"}
+# The group would drop a frozen member.
+PATIENT = {f"consumer.override.{name}": 1_800_000 for name in ("session.timeout.ms", "max.poll.interval.ms")}
 SINK_MODES = {"insert": {}, "upsert": UPSERT, "unnest": UPSERT | {"dialect.postgres.unnest.insert.enabled": "true"}}
 NAMES = {
     "function": "walpost, function", "states": "walpost, table with versions", "events": "walpost, table of events",
@@ -121,9 +124,9 @@ def measured(bench, watch, process, table, rows, log):
     }
 
 
-def ours(bench, topic, part, name, binary=None):
+def configure(bench, topic, part, name, binary):
+    """Prepares the database for a consumer of this name, and returns its configuration's file."""
     postgres, config = bench.postgres, bench.work / f"{name}.toml"
-    binary = binary or os.environ["BENCH_WALPOST"]
     properties = "".join(f'"{name}" = "{value}"\n' for name, value in bench.properties.items())
     rest = f"""
 [postgres]
@@ -148,6 +151,12 @@ from = "earliest"
     if done.returncode:
         raise SystemExit(f"bench: walpost init failed: {done.stderr}")
     config.write_text(rest + create_handler(bench, part))
+    return config
+
+
+def ours(bench, topic, part, name, binary=None):
+    binary = binary or os.environ["BENCH_WALPOST"]
+    config = configure(bench, topic, part, name, binary)
     watch, log = bench.stopwatch(), bench.work / f"{name}.log"
     with running([binary, "--config", config, "consume"], log) as process:
         return measured(bench, watch, process, "applied", bench.options.rows, log)
@@ -155,15 +164,13 @@ from = "earliest"
 
 @cache
 def resident_sink(bench):
-    resident = Resident(bench, "debezium")
+    resident = Resident(bench, connect.SINK)
     with resident.turn():
-        # The group would drop a frozen member.
-        patient = {f"consumer.override.{name}": 1_800_000 for name in ("session.timeout.ms", "max.poll.interval.ms")}
         for mode, settings in SINK_MODES.items():
             topic, table = f"{resident.topic}-{mode}", f"sunk_{mode}"
             create_table(bench, table)
             bench.kafka.make(topic)
-            resident.worker.create("sink.properties", {"TOPIC": topic, "TABLE": table}, patient | settings)
+            resident.worker.create("sink.properties", {"TOPIC": topic, "TABLE": table}, PATIENT | settings)
             load(bench, topic, 100)
             resident.worker.wait("insert the first rows", lambda: bench.postgres.one(f"SELECT count(*) FROM {table}") == 100)
     return resident

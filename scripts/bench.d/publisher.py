@@ -51,8 +51,9 @@ listen = "127.0.0.1:{self.port}"
             raise SystemExit(f"bench: walpost init failed: {done.stderr}")
 
     def start(self, command="run"):
+        preload = {"LD_PRELOAD": os.environ["BENCH_REMOTE"]} if "BENCH_REMOTE" in os.environ else {}
         with open(self.log, "wb") as log:
-            self.process = subprocess.Popen([self.binary, "--config", self.config, command], stdout=log, stderr=log)
+            self.process = subprocess.Popen([self.binary, "--config", self.config, command], stdout=log, stderr=log, env=os.environ | preload)
 
     def scrape(self):
         try:

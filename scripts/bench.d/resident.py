@@ -30,8 +30,11 @@ class Resident:
         """Makes its database the benchmark's. The peer is frozen at the end, and stays so until `thaw`."""
         usual, self.bench.postgres = self.bench.postgres, self.postgres
         yield
-        self.worker.process.send_signal(signal.SIGSTOP)
+        self.freeze()
         self.bench.postgres = usual
+
+    def freeze(self) -> None:
+        self.worker.process.send_signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
         self.worker.process.send_signal(signal.SIGCONT)

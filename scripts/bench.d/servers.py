@@ -1,8 +1,10 @@
 """The servers that scripts/services started: a database, loads, slots; topics."""
 
 import os
+import shutil
 import time
 from pathlib import Path
+from urllib.parse import quote, urlencode
 
 import psycopg
 from confluent_kafka import KafkaException, TopicPartition
@@ -21,18 +23,29 @@ SETTINGS = {
 
 
 class Postgres:
-    """`url` is for the benchmark's own sessions. `parts` and `uri` are for what is measured, and lead through the proxy."""
+    """`url` is for the benchmark's own sessions. `parts` and `uri` are for what is measured, and lead through the proxy and TLS."""
 
-    def __init__(self, proxy, round_trip, name="bench"):
+    def __init__(self, proxy, round_trip, name="bench", tls=False):
         self.name = name
-        self.admin_url = os.environ["BENCH_SUPERUSER_URL"]
+        self.admin_url = make_conninfo(os.environ["BENCH_SUPERUSER_URL"], sslmode="disable")
         self.url = make_conninfo(self.admin_url, dbname=name)
         self.parts = conninfo_to_dict(self.url)
         self.parts["port"] = str(proxy.route(int(self.parts["port"]), round_trip))
+        self.security = {"sslmode": "verify-full", "sslrootcert": os.environ["BENCH_CERTIFICATE"]} if tls else {"sslmode": "disable"}
+        if tls:
+            self.offer_tls()
+
+    def offer_tls(self) -> None:
+        with psycopg.connect(self.admin_url) as connection:
+            folder = Path(connection.execute("SHOW data_directory").fetchall()[0][0])
+        for name, source in (("server.crt", "BENCH_CERTIFICATE"), ("server.key", "BENCH_KEY")):
+            shutil.copy(os.environ[source], folder / name)
+            os.chown(folder / name, folder.stat().st_uid, -1)
+        self.set(ssl="on")
 
     def uri(self):
         p = self.parts
-        return f"postgres://{p['user']}:{p['password']}@{p['host']}:{p['port']}/{p['dbname']}"
+        return f"postgres://{p['user']}:{p['password']}@{p['host']}:{p['port']}/{p['dbname']}?{urlencode(self.security, quote_via=quote)}"
 
     def connect(self):
         return psycopg.connect(self.url, autocommit=True)
