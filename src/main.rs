@@ -3,6 +3,6 @@
 
 mod allocator;
 
-fn main() -> std::process::ExitCode {
+fn main() {
     walpost::main(allocator::name_and_version())
 }

@@ -1,6 +1,4 @@
-//! Reads the command line, starts the log, runs one command and returns its exit code.
-
-use std::process::ExitCode;
+//! Reads the command line, starts the log, runs one command and exits with its code.
 
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -12,7 +10,7 @@ use crate::{
         logging::{self, Reader},
         version,
     },
-    os::{env::Env, reactor},
+    os::{env::Env, reactor, shutdown},
     postgres::client::error::{ASK_CHECK, PermissionDenied},
 };
 
@@ -20,7 +18,7 @@ use crate::{
 /// the allocator's name and version.
 ///
 /// It is not async, because a future is compiled in the crate that polls it, which would compile much of this one twice.
-pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
+pub fn main(allocator: Option<(&'static str, String)>) -> ! {
     #[cfg(feature = "static")]
     find_authorities();
     let cli = Cli::of_process(|| version::details(allocator));
@@ -71,7 +69,7 @@ pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
         }
         Exit::of(&error)
     });
-    ExitCode::from(exit as u8)
+    shutdown::exit(exit as i32)
 }
 
 /// An OpenSSL of our own does not know where this distribution keeps its certificate authorities. The variables tell all
@@ -102,7 +100,7 @@ fn end_as_first_process(runtime: &tokio::runtime::Runtime) {
         runtime.spawn(async move {
             if let Ok(mut signals) = signal(kind) {
                 signals.recv().await;
-                std::process::exit(code);
+                shutdown::exit(code);
             }
         });
     }

@@ -1,6 +1,8 @@
 //! Signals → two tokens: the first SIGTERM or SIGINT asks to finish, the second one to end at once.
 //! SIGHUP, which a closed terminal or a habit of reloading sends, changes nothing.
 
+use std::io::Write as _;
+
 use anyhow::Context as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -70,6 +72,18 @@ pub async fn until<T>(stop: &CancellationToken, work: impl Future<Output = T>) -
     }
 }
 
+/// Ends the process without the exit handlers of C libraries. Those free OpenSSL's state, which a thread that is
+/// starting a Kafka client may still use, so the process would die of SIGSEGV instead of returning its code.
+#[expect(unsafe_code)]
+pub fn exit(code: i32) -> ! {
+    unsafe extern "C" {
+        safe fn _exit(code: i32) -> !;
+    }
+    // A command reports a failed write itself. This only passes on an unfinished last line.
+    let _ = std::io::stdout().flush();
+    _exit(code)
+}
+
 /// Held by a task whose answer the publisher waits for without a limit. If the task panics the answer never comes, so
 /// the process ends, and starts again with what the slot holds.
 pub struct Vital;
@@ -82,7 +96,7 @@ impl Drop for Vital {
             return;
         }
         if std::thread::panicking() {
-            std::process::exit(Exit::Error as i32);
+            exit(Exit::Error as i32);
         }
     }
 }

@@ -45,6 +45,15 @@ fn usage() {
     walpost.command(&["start"]).expect(2, &["'run'"]);
 }
 
+/// Exit handlers would free OpenSSL's state under a thread that still runs. glibc's loader reports each library's.
+#[test]
+fn a_command_ends_without_the_exit_handlers_of_libraries() {
+    let mut walpost = Walpost::new();
+    walpost.environment("LD_DEBUG", "files");
+    let run = walpost.command(&["status"]);
+    assert!(!run.expect(2, &[]).err.contains("calling fini"));
+}
+
 #[test]
 fn a_variable_of_a_script_is_ignored_and_one_in_the_file_is_not_expanded() {
     let mut walpost = Walpost::new();
