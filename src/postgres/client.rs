@@ -5,6 +5,7 @@ pub(crate) mod authentication;
 pub(crate) mod connect;
 pub mod conninfo;
 pub(crate) mod copy_chunks;
+pub(crate) mod encrypted;
 pub(crate) mod error;
 pub(crate) mod parts;
 pub(crate) mod predicate;
