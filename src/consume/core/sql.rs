@@ -13,6 +13,7 @@
 //!   be *blamed*: it has failed several times while the function worked for others.
 //! - Calls behind a failing head only probe the function, and are always rolled back.
 //! - After a step for records, dead letters go first for up to four steps. One that resolves none ends their *turn*.
+//!   They get no step if the last transaction has found none due, so the next one claims its records at once.
 //! - A transaction has at most `MOST_CALLS` successful calls. Each leaves a subtransaction, and more than 64
 //!   slow the server down.
 //! - Its *deadline* is `settings.transaction`, the configured `timeout`, or a tenth of that for dead letters. Only
@@ -201,16 +202,16 @@ impl SqlApplier {
                 return Ok(SqlStep::Idle);
             }
         }
-        if !store.begin(&self.ownership).await? {
-            return Ok(SqlStep::Fenced);
-        }
         // RabbitMQ messages near their queue's delivery limit are stored as dead letters without a call. They go
         // before due dead letters, whose calls could be slow.
         let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
-        if urgent == 0
-            && (self.scheduler.has_turn() || self.queue.is_empty())
-            && let Some(page) = self.lock_letters(store, now()).await?
-        {
+        let has_turn =
+            self.scheduler.has_turn() && store.may_have_left_due(self.ownership.partition);
+        let tries_letters = urgent == 0 && (has_turn || self.queue.is_empty());
+        if tries_letters && !store.begin(&self.ownership).await? {
+            return Ok(SqlStep::Fenced);
+        }
+        if tries_letters && let Some(page) = self.lock_letters(store, now()).await? {
             if store.needs_new_session() {
                 store.rollback().await?;
                 return Ok(SqlStep::Worked(BatchSummary::default()));
@@ -232,7 +233,9 @@ impl SqlApplier {
         let count = self.transaction_size(urgent);
         // The queue leaves `self`, so that its records can be borrowed while `self` changes.
         let mut queue = mem::take(&mut self.queue);
-        let step = self.apply_records(store, &mut queue, count, now).await;
+        let step = self
+            .apply_records(store, &mut queue, count, tries_letters, now)
+            .await;
         self.queue = queue;
         step
     }
@@ -256,11 +259,19 @@ impl SqlApplier {
         store: &mut S,
         queue: &mut VecDeque<ConsumerRecord>,
         count: usize,
+        has_begun: bool,
         now: impl Fn() -> Instant,
     ) -> Result<SqlStep, S::Error> {
         let records: Vec<_> = queue.iter().take(count).collect();
         // `facts` decides for each record whether it is skipped, becomes a dead letter, or needs a call.
-        let mut facts = store.claim(&records).await?;
+        let facts = if has_begun {
+            Some(store.claim(&records).await?)
+        } else {
+            store.begin_and_claim(&self.ownership, &records).await?
+        };
+        let Some(mut facts) = facts else {
+            return Ok(SqlStep::Fenced);
+        };
         facts.versions = VersionGuard::read(store, &records, self.settings.version_gaps).await?;
         let attempt = match self.mode {
             Mode::Batch => self.call_batch(store, &records, facts, now).await?,

@@ -278,6 +278,24 @@ pub trait PartitionStore {
     /// and how far the inbox was cleaned up. It leaves `InboxFacts::versions` empty.
     async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts, Self::Error>;
 
+    /// Does `begin` and `claim`, which may share a round trip. `None`: fenced, and rolled back.
+    async fn begin_and_claim(
+        &mut self,
+        ownership: &Ownership,
+        records: &[&ConsumerRecord],
+    ) -> Result<Option<InboxFacts>, Self::Error> {
+        if !self.begin(ownership).await? {
+            return Ok(None);
+        }
+        self.claim(records).await.map(Some)
+    }
+
+    /// `false`: the partition's last transaction has committed, and has neither found a due dead letter nor made one due.
+    /// One may have become due since then, which the next transaction finds.
+    fn may_have_left_due(&self, _partition: i32) -> bool {
+        true
+    }
+
     /// Takes back claims of this transaction.
     async fn unclaim(&mut self, records: &[&ConsumerRecord]) -> Result<(), Self::Error>;
 

@@ -6,7 +6,6 @@
 use std::{borrow::Cow, time::SystemTime};
 
 use futures_util::future::join4;
-use serde_json::{Map, Value};
 use tokio_postgres::{Row, error::SqlState};
 
 use super::failure::{OnFailure, result_of};
@@ -17,13 +16,13 @@ use crate::{
         store::{
             client::{PipelinedClient, StoreError},
             connection::StoreConnection,
-            statement::{parameter, statement},
+            statement::{JsonText, parameter, statement},
         },
     },
     core::{
         codec::schema_id,
         dead_letter::{messages::Fault, privacy::public},
-        record::stored::headers_to_json,
+        record::stored::write_headers_object,
     },
     postgres::client::{quote::table, script::sql_file},
 };
@@ -43,7 +42,8 @@ pub(super) async fn call_function(
     let types: Vec<_> = records.iter().map(|record| &record.event_type).collect();
     let keys = Vec::from_iter(records.iter().map(|record| record.key.as_deref().map(key)));
     let times: Vec<_> = records.iter().map(|record| record.at).collect();
-    let headers: Vec<_> = records.iter().map(|record| headers(record)).collect();
+    let objects = HeaderObjects::of(records);
+    let headers = objects.each();
     let values: Vec<_> = records.iter().map(|record| &record.value).collect();
     let partitions: Vec<_> = records.iter().map(|record| record.partition).collect();
     let offsets: Vec<_> = records.iter().map(|record| record.offset).collect();
@@ -163,20 +163,29 @@ pub fn key(bytes: &[u8]) -> Cow<'_, str> {
     "\\x".chars().chain(digits).collect()
 }
 
-/// Returns the headers as a JSON object. Of several with one name the last counts.
-fn headers(record: &ConsumerRecord) -> Value {
-    // This is always an array of `[name, value]`. A value is text, null, or `{"base64": …}` for other bytes.
-    let Value::Array(entries) = headers_to_json(&record.headers) else {
-        return Value::Null;
-    };
-    let entry = |entry: Value| match entry {
-        Value::Array(pair) => match <[Value; 2]>::try_from(pair) {
-            Ok([Value::String(name), value]) => Some((name, value)),
-            _ => None,
-        },
-        _ => None,
-    };
-    Value::Object(entries.into_iter().filter_map(entry).collect::<Map<_, _>>())
+/// The headers of each record as a JSON object, in one buffer.
+struct HeaderObjects {
+    text: Vec<u8>,
+    /// Where each record's object ends.
+    ends: Vec<usize>,
+}
+
+impl HeaderObjects {
+    fn of(records: &[&ConsumerRecord]) -> Self {
+        let mut text = Vec::new();
+        let write = |record: &&ConsumerRecord| {
+            write_headers_object(&mut text, &record.headers);
+            text.len()
+        };
+        let ends = records.iter().map(write).collect();
+        HeaderObjects { text, ends }
+    }
+
+    fn each(&self) -> Vec<JsonText<'_>> {
+        let starts = [&0].into_iter().chain(&self.ends);
+        let object = |(start, end): (&usize, &usize)| JsonText(&self.text[*start..*end]);
+        starts.zip(&self.ends).map(object).collect()
+    }
 }
 
 #[cfg(test)]

@@ -109,6 +109,8 @@ pub(super) async fn call(
             if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) {
                 store.record_deadlock();
             }
+            // The layout may be the cause, as after a change of a domain's base type, which the probe does not see.
+            store.forget_layout();
             may_be_of_column = error.as_db_error().is_some_and(|it| it.table().is_none());
             writer.judge(error, records.len())?
         }
@@ -280,14 +282,21 @@ impl TableWriter<'_> {
         // After an earlier call, this transaction itself may have kept a tombstone's version.
         let reads_all =
             self.on_failure == OnFailure::UndoCall || records.iter().any(|it| it.is_tombstone());
-        let names = (reads_all || self.open.had_tombstones()).then(|| TombstoneNames::of(keyed));
+        let claimed = self.open.claimed_tombstones().filter(|_| !reads_all);
+        let reads_tombstones = reads_all || (self.open.had_tombstones() && claimed.is_none());
+        let names = reads_tombstones.then(|| TombstoneNames::of(keyed));
         let rows = OptionFuture::from(reads_all.then(|| self.read_rows(keyed.firsts())));
         let tombstones = OptionFuture::from(names.as_ref().map(|it| self.read_tombstones(it)));
         let (rows, tombstones) = join(rows, tombstones).await;
-        let stored = keyed.firsts().iter().map(|it| StoredVersions {
-            failed: self.open.failed_tombstone(it),
-            ..StoredVersions::default()
-        });
+        let stored = keyed
+            .firsts()
+            .iter()
+            .enumerate()
+            .map(|(at, it)| StoredVersions {
+                row: None,
+                tombstone: claimed.and_then(|all| all.get(keyed.identity(at)).copied()),
+                failed: self.open.failed_tombstone(it),
+            });
         let mut stored = Vec::from_iter(stored);
         for row in rows.transpose()?.unwrap_or_default() {
             stored[index_of(&row)?].row = row.try_get("version")?;

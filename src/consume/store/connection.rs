@@ -3,7 +3,7 @@
 //! | part of a transaction | statements |
 //! |---|---|
 //! | `begin` | `BEGIN`, and a lock on the partition's row, which must have the owner's fencing token |
-//! | `claim` | Inserts the event ids into the inbox, and reads which keys are held |
+//! | `claim` | Inserts the event ids into the inbox, and reads which keys are held. It usually shares the round trip of `begin` |
 //! | the work | Calls of the function or writes of the table, versions, and the outcomes of retried dead letters |
 //! | `commit` | New dead letters, the position with a new token, and `COMMIT` |
 //!
@@ -127,7 +127,7 @@ impl StoreConnection {
         let mut table = match self.transaction_mut()?.take_table() {
             Some(table) => table,
             // A retry of dead letters has no claim, and a later call of it may have a tombstone.
-            None => OpenTable::open(&self.client, target, TableAccess::Delete).await?,
+            None => OpenTable::open(&self.client, target, &[], TableAccess::Delete).await?,
         };
         if target.mode == TableMode::State {
             table.choose_scope(&self.client, records).await?;
@@ -135,6 +135,11 @@ impl StoreConnection {
         }
         self.transaction_mut()?.record_table(table);
         Ok(())
+    }
+
+    /// Makes the next transaction read the table's layout again.
+    pub fn forget_layout(&self) {
+        self.client.topic().set_table(None);
     }
 
     pub fn table(&self) -> Result<&OpenTable> {
@@ -167,16 +172,13 @@ impl StoreConnection {
         } else {
             TableAccess::Write
         };
-        let mut table = OpenTable::open(&self.client, target, access).await?;
-        let (claimed, others): (Vec<_>, Vec<_>) = records.iter().partition(|it| it.enters_inbox());
+        let mut table = OpenTable::open(&self.client, target, records, access).await?;
+        let claimed = Vec::from_iter(records.iter().copied().filter(|it| it.enters_inbox()));
         let mut facts = InboxFacts::default();
         if !claimed.is_empty() {
             facts = self.claim_in_inbox(&claimed).await?;
         }
-        let partition = self.transaction()?.partition();
-        table
-            .add_facts(&self.client, partition, &others, &mut facts)
-            .await?;
+        table.add_facts(&mut facts);
         self.transaction_mut()?.record_table(table);
         Ok(facts)
     }
@@ -279,6 +281,17 @@ impl StoreConnection {
             .record_fence(row.try_get("address")?);
         self.client.topic().record_row(partition, &row)?;
         Ok(Some(row))
+    }
+
+    /// Like `confirm_owner`, for a fence that has looked for due dead letters. `false`: fenced.
+    async fn confirm_begin(&mut self, partition: i32) -> Result<bool> {
+        let Some(row) = self.confirm_owner(partition).await? else {
+            return Ok(false);
+        };
+        if !row.try_get::<_, bool>("may_have_due")? {
+            self.transaction_mut()?.record_none_due();
+        }
+        Ok(true)
     }
 
     fn defer_letters(&mut self, new: &[NewDeadLetter<'_>]) -> Result<()> {
@@ -454,13 +467,23 @@ impl PartitionStore for StoreConnection {
     async fn begin(&mut self, ownership: &Ownership) -> Result<bool> {
         let looks_for_due = true;
         self.defer_begin(ownership, looks_for_due)?;
-        let Some(row) = self.confirm_owner(ownership.partition).await? else {
-            return Ok(false);
-        };
-        if !row.try_get::<_, bool>("may_have_due")? {
-            self.transaction_mut()?.record_none_due();
-        }
-        Ok(true)
+        self.confirm_begin(ownership.partition).await
+    }
+
+    async fn begin_and_claim(
+        &mut self,
+        ownership: &Ownership,
+        records: &[&ConsumerRecord],
+    ) -> Result<Option<InboxFacts>> {
+        let looks_for_due = true;
+        self.defer_begin(ownership, looks_for_due)?;
+        let facts = self.claim(records).await?;
+        let is_owner = self.confirm_begin(ownership.partition).await?;
+        Ok(is_owner.then_some(facts))
+    }
+
+    fn may_have_left_due(&self, partition: i32) -> bool {
+        !self.client.topic().has_none_due(partition)
     }
 
     async fn has_due_letter(&mut self, of: &Ownership, except: &[i64]) -> Result<Option<bool>> {

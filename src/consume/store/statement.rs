@@ -101,6 +101,7 @@ sql_type!(Cow<'_, str> => Type::TEXT, Type::TEXT_ARRAY);
 sql_type!(&[u8] => Type::BYTEA, Type::BYTEA_ARRAY);
 sql_type!(Vec<u8> => Type::BYTEA, Type::BYTEA_ARRAY);
 sql_type!(serde_json::Value => Type::JSONB, Type::JSONB_ARRAY);
+sql_type!(JsonText<'_> => Type::JSONB, Type::JSONB_ARRAY);
 sql_type!(RowAddress => Type::TID, Type::TID_ARRAY);
 sql_type!(ColumnValues<'_> => Type::TEXT_ARRAY, Type::TEXT_ARRAY);
 sql_type!(&T where T => T::TYPE, T::ARRAY);
@@ -127,6 +128,22 @@ impl ToSql for RowAddress {
     }
 
     accepts!(TID);
+    to_sql_checked!();
+}
+
+/// JSON that is already written, as `jsonb`.
+#[derive(Debug)]
+pub struct JsonText<'a>(pub &'a [u8]);
+
+impl ToSql for JsonText<'_> {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, EncodeError> {
+        // The binary format is its version, followed by the text.
+        out.extend_from_slice(&[1]);
+        out.extend_from_slice(self.0);
+        Ok(IsNull::No)
+    }
+
+    accepts!(JSONB);
     to_sql_checked!();
 }
 

@@ -9,7 +9,7 @@ use std::{
 
 use tokio_postgres::Row;
 
-use super::{scope::PlainScope, statement::RowAddress};
+use super::{scope::PlainScope, statement::RowAddress, table::known::KnownTable};
 use crate::consume::{
     consumer::Consumer,
     core::{ConsumerRecord, Rewound},
@@ -28,13 +28,17 @@ struct CachedState {
     plain_scope: PlainScope,
     /// By partition, as of its last take-over. A rewind changes the fencing tokens, so no owner has outdated values.
     rewinds: BTreeMap<i32, Rewound>,
+    /// The table of handler `table`, as some transaction has found it. Each one verifies it.
+    table: Option<Arc<KnownTable>>,
 }
 
 struct CachedPartition {
     /// Where the partition's row was last seen. This is only a hint: key and fencing token decide.
     address: RowAddress,
-    /// The last statement was the commit of a transaction that left no dead letter due.
+    /// The last transaction has committed, and has left no dead letter due.
     has_none_due: bool,
+    /// The applier has asked for due dead letters since then.
+    was_asked: bool,
 }
 
 impl TopicCache {
@@ -59,6 +63,7 @@ impl TopicCache {
         let cached = CachedPartition {
             address,
             has_none_due,
+            was_asked: false,
         };
         self.state().partitions.insert(partition, cached);
     }
@@ -75,7 +80,20 @@ impl TopicCache {
     pub fn take_none_due(&self, partition: i32) -> bool {
         let mut state = self.state();
         let cached = state.partitions.get_mut(&partition);
-        cached.is_some_and(|it| mem::take(&mut it.has_none_due))
+        cached.is_some_and(|it| it.has_none_due && !mem::replace(&mut it.was_asked, true))
+    }
+
+    pub fn has_none_due(&self, partition: i32) -> bool {
+        let state = self.state();
+        (state.partitions.get(&partition)).is_some_and(|it| it.has_none_due)
+    }
+
+    pub fn table(&self) -> Option<Arc<KnownTable>> {
+        self.state().table.clone()
+    }
+
+    pub fn set_table(&self, table: Option<Arc<KnownTable>>) {
+        self.state().table = table;
     }
 
     pub fn raise_forgotten(&self, forgotten: Option<i64>) {

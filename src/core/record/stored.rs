@@ -17,6 +17,7 @@ pub use self::{
 use crate::core::{
     record::{
         headers::Headers,
+        json,
         mapper::Record,
         mapping::{WAL_POSITION, WAL_TIMELINE, WALPOST_REPLAY, WALPOST_TIME},
         row::Reread,
@@ -108,7 +109,27 @@ pub fn headers_to_json(headers: &[Header]) -> Value {
     headers.iter().map(entry).collect()
 }
 
-/// The same for a database whose encoding may have no character for what it says: texts that are not
+/// Writes headers as one JSON object, with the values of [`headers_to_json`]. It leaves out a name that is no text.
+/// Of several with one name, `jsonb` keeps the last.
+pub fn write_headers_object(to: &mut Vec<u8>, headers: &[Header]) {
+    to.push(b'{');
+    let named = headers.iter().filter(|(name, _)| !name.contains('\0'));
+    for (index, (name, value)) in named.enumerate() {
+        if index > 0 {
+            to.push(b',');
+        }
+        json::text(to, name);
+        to.push(b':');
+        match value.as_deref().map(|bytes| as_text(bytes).ok_or(bytes)) {
+            None => to.extend(b"null"),
+            Some(Ok(text)) => json::text(to, text),
+            Some(Err(bytes)) => to.extend(text_to_json(bytes).to_string().bytes()),
+        }
+    }
+    to.push(b'}');
+}
+
+/// The same as [`headers_to_json`] for a database whose encoding may have no character for what it says: texts that are not
 /// ASCII in base64, a header's name too.
 pub fn as_ascii(json: Value) -> Value {
     match json {
@@ -137,11 +158,12 @@ pub fn headers_from_json(json: &Value) -> Result<Vec<Header>, String> {
 }
 
 /// jsonb takes neither other bytes than UTF-8 nor a zero byte.
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok().filter(|_| !bytes.contains(&0))
+}
+
 fn text_to_json(bytes: &[u8]) -> Value {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !bytes.contains(&0) => text.into(),
-        _ => json!({ "base64": STANDARD.encode(bytes) }),
-    }
+    as_text(bytes).map_or_else(|| json!({ "base64": STANDARD.encode(bytes) }), Value::from)
 }
 
 fn text_from_json(value: &Value) -> Option<Option<Vec<u8>>> {

@@ -444,6 +444,43 @@ fn a_table_that_is_missing_locked_or_altered_makes_the_consumer_wait() {
     run.stop(0);
 }
 
+#[test]
+fn the_probe_of_a_transaction_sees_each_change_of_the_layout() {
+    let table = "CREATE TYPE kind AS ENUM ('a'); CREATE DOMAIN cents AS integer DEFAULT 0;
+        CREATE TABLE probed (id text PRIMARY KEY, parent text, kind kind, cents cents);
+        CREATE FUNCTION same() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'";
+    let shop = shop(1, VIEW, STATE);
+    let sql = Sql::new(shop.scene.server.superuser(&shop.scene.tag));
+    let probe = include_str!("../../../sql/queries/consumer/table/probe.sql");
+    sql.run(&format!(
+        "SET search_path = public; {table}; PREPARE probe (text, text, text) AS {probe}"
+    ));
+    let changes = |statement: &str| {
+        let definition = || sql.value("EXECUTE probe ('shop', 'public', 'probed')");
+        let before = definition();
+        sql.run(statement);
+        definition() != before
+    };
+    assert!(!changes("INSERT INTO probed VALUES ('a')"));
+    let role = shop.scene.server.publisher_name();
+    for statement in [
+        "ALTER TABLE probed ADD note text",
+        "ALTER TABLE probed ALTER note SET NOT NULL, ALTER note TYPE varchar USING ''",
+        "ALTER TYPE kind RENAME TO sort",
+        "ALTER DOMAIN cents DROP DEFAULT",
+        "CREATE UNIQUE INDEX CONCURRENTLY by_note ON probed (note)",
+        "DROP INDEX CONCURRENTLY by_note",
+        "CREATE TRIGGER first BEFORE INSERT ON probed FOR EACH ROW EXECUTE FUNCTION same()",
+        "CREATE OR REPLACE TRIGGER first AFTER INSERT ON probed FOR EACH ROW EXECUTE FUNCTION same()",
+        "ALTER TABLE probed ADD FOREIGN KEY (parent) REFERENCES probed ON DELETE CASCADE",
+        "ALTER TABLE probed SET UNLOGGED",
+        "ALTER TABLE probed ENABLE ROW LEVEL SECURITY",
+        &format!("SET ROLE {role}"),
+    ] {
+        assert!(changes(statement), "{statement}");
+    }
+}
+
 /// A key is in two partitions after some were added.
 #[test]
 fn an_old_state_is_not_inserted_beside_its_tombstone_in_another_partition() {
