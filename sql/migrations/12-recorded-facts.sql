@@ -243,6 +243,27 @@ LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp SET jit = off A
 $$;
 COMMENT ON FUNCTION walpost.with_ancestors IS 'internal: a table, and those that it is a partition of';
 
+-- Which shard does a slot publish? Slot walpost_shard_2_of_4 has shard 2 of 4, and a slot without shards counts as shard 1 of 1.
+--
+-- A user may have given such a name to a slot without shards. Only its fingerprint shows that, which is the record of its publication in
+-- walpost.slot.publication. If that shows nothing, the name counts, so that clean-up waits for the other shards.
+CREATE OR REPLACE FUNCTION walpost.shard(slot text) RETURNS TABLE (number integer, count integer)
+LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
+  WITH by_name AS (
+    SELECT part[1]::integer AS number, part[2]::integer AS count
+    FROM regexp_match(shard.slot, '_shard_([1-9][0-9]?)_of_([1-9][0-9]?)$') part
+  ), without_shards AS (
+    SELECT FROM walpost.slot s WHERE s.slot = shard.slot
+      -- It was recorded without a fingerprint.
+      AND (s.publication IS NULL
+        -- Or its fingerprint lists tables, and none has a shard's row filter, which calls hash_array.
+        OR (jsonb_path_exists(s.publication, '$.**.table') AND strpos(s.publication::text, 'hash_array(') = 0))
+  )
+  SELECT coalesce(min(by_name.number), 1), coalesce(min(by_name.count), 1) FROM by_name
+  -- A group has at most 64 shards.
+  WHERE by_name.number <= by_name.count AND by_name.count <= 64 AND NOT EXISTS (SELECT FROM without_shards)
+$$;
+
 -- Returns each slot that may publish rows of a table, and each slot that a set of shards lacks. A slot without shards is shard 1 of 1.
 --
 -- has_this_table  The slot was recorded in this cluster, and its fingerprint has this table or names none. It is false for a missing
@@ -274,6 +295,7 @@ LANGUAGE sql STABLE ROWS 2 SET search_path = pg_catalog, pg_temp SET jit = off A
   ), present AS MATERIALIZED (
     SELECT r.slot, r.group_name, shard.number AS shard, shard.count AS shards, (r.has_oid AND NOT r.is_restored) IS TRUE AS has_this_table
     FROM recorded r, walpost.shard(r.slot) shard
+    -- A slot counts if it has a table of this name, or this OID in this cluster. A restored one that has recorded no names may have had any.
     WHERE r.has_name OR CASE WHEN r.is_restored THEN r.lacks_names ELSE r.has_oid END
   ), shard_set AS (
     SELECT group_name, shards, array_agg(shard) AS numbers, regexp_replace(min(slot), '[0-9]+_of_[0-9]+$', '') AS name_prefix
@@ -295,6 +317,7 @@ COMMENT ON FUNCTION walpost.slots_of IS 'internal: the slots that must publish t
 -- above, order_by  The bound of those rows, and its column. walpost.bound_number reads them.
 --
 -- A shard's row filter reads "int4eq(((hash_array(key) & 2147483647) % shards), number)", and then "AND" with setting `where`.
+-- So where_setting is the text after that "AND", and common_filter is the filter without ", number)".
 CREATE FUNCTION walpost.beginnings_of(outbox regclass)
 RETURNS TABLE (slot text, root oid, name text, group_name text, shards integer, where_setting text, common_filter text,
   since_xid xid8, above text, order_by text)
@@ -322,19 +345,26 @@ LANGUAGE sql STABLE ROWS 2 SET search_path = pg_catalog, pg_temp SET jit = off A
 $$;
 COMMENT ON FUNCTION walpost.beginnings_of IS 'internal: the row filter of each slot of an outbox table, and which rows precede that slot';
 
--- Returns the newest position that was recorded for a slot up to a time. The slot is now in `life`, which began at LSN `life_began`.
+-- Where did a slot stand at a time? Returns the newest position that walpost.passed has for it up to then.
+--
+-- When a recovery creates a slot again, that begins a new life. The slot is now in `life`, which began at LSN `life_began`.
+-- Positions of earlier lives usually count, so that a recovery does not make the rows wait for `keep` again.
 CREATE FUNCTION walpost.past_position(slot text, life integer, life_began pg_lsn, up_to timestamptz) RETURNS TABLE (lsn pg_lsn, at timestamptz)
 LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp SET jit = off AS $$
   SELECT past.lsn, past.at FROM walpost.passed past
   WHERE past.slot = past_position.slot AND past.at <= up_to
-    AND (past.life = past_position.life
-      -- A recovery begins a new life. Positions of earlier lives count, so that it does not start keep again. There are two exceptions.
-      OR (
-        -- A position beyond this life's beginning, but from an earlier time, was restored from another cluster.
-        (past.lsn <= life_began OR past.at > (SELECT h.at FROM walpost.mark h WHERE h.lsn <= life_began ORDER BY h.lsn DESC LIMIT 1))
-        -- A later backfill of all rows may publish old rows for the first time.
-        AND NOT EXISTS (SELECT FROM walpost.backfill b
-          WHERE b.slot = past_position.slot AND b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at > past.at)))
+    -- Does this position count? The first case that fits decides.
+    AND CASE
+      WHEN past.life = past_position.life THEN true
+      -- A backfill of all rows was requested later. It may publish old rows for the first time, so `keep` begins again.
+      WHEN EXISTS (SELECT FROM walpost.backfill b
+        WHERE b.slot = past_position.slot AND b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at > past.at) THEN false
+      -- The usual case: an earlier life had not come as far as this one's beginning.
+      WHEN past.lsn <= life_began THEN true
+      -- It lies beyond that beginning, so it must be later than the last time at which this server's WAL was seen before it.
+      -- Otherwise it is a position in the WAL of another cluster, restored from a dump.
+      ELSE past.at > (SELECT seen.at FROM walpost.mark seen WHERE seen.lsn <= life_began ORDER BY seen.lsn DESC LIMIT 1)
+    END
   ORDER BY past.at DESC LIMIT 1
 $$;
 COMMENT ON FUNCTION walpost.past_position IS 'internal: where a slot stood at a time';
@@ -374,6 +404,7 @@ LANGUAGE sql STABLE RETURN CASE
 COMMENT ON FUNCTION walpost.bound_number IS 'internal: the order_by up to which rows may precede a slot or a partition';
 
 -- Returns a number up to which a sequence had handed out all its values before an LSN. NULL: none is known.
+-- It only shows a row's age. A row that took its number then and committed late is kept by walpost.verdict until it is published.
 CREATE FUNCTION walpost.number_before(sequence oid, up_to pg_lsn) RETURNS numeric
 LANGUAGE sql STABLE STRICT SET search_path = pg_catalog, pg_temp SET jit = off AS $$
   WITH reading AS MATERIALIZED (
@@ -427,8 +458,7 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
         WHERE actual.slot_name = s.slot AND actual.database = current_database() AND actual.wal_status <> 'lost'
           AND actual.confirmed_flush_lsn <= s.reserved_lsn)
       -- Each of its backfills has ended: it has read its table for the last time, and the slot has confirmed that.
-      AND NOT EXISTS (SELECT FROM walpost.backfill b
-        WHERE b.slot = s.slot AND (NOT b.reads_again AND b.read_to <= s.confirmed_lsn) IS NOT TRUE)
+      AND true = ALL (SELECT NOT b.reads_again AND b.read_to <= s.confirmed_lsn FROM walpost.backfill b WHERE b.slot = s.slot)
     LEFT JOIN LATERAL (
       -- Without keep, that is where it stands now.
       SELECT s.confirmed_lsn, s.updated_at WHERE keep <= interval '0' AND s.confirmed_lsn IS NOT NULL
@@ -478,7 +508,7 @@ LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_tem
   ), group_with_several_wheres AS (
     SELECT group_name FROM of_slot GROUP BY group_name HAVING count(DISTINCT where_setting) > 1
   ), of_group AS (
-    -- Step 2: within a group, one of those is enough to publish a row. So the earliest counts.
+    -- Step 2: a group has several of those while its number of shards changes. One is enough to publish a row, so the earliest counts.
     -- But with different settings `where` they do not have the same rows, and then the latest counts.
     SELECT DISTINCT ON (group_name) * FROM of_whole_table
     ORDER BY group_name,
@@ -566,7 +596,15 @@ $$;
 -- May this row be removed? The first case that fits decides. A limit that is not known is NULL, and a comparison with it proves nothing.
 --
 -- An UPDATE or a rewrite of the table gives a row a new xmin, but no new order_by. So either of the two can prove that a row is old,
--- and both must show that it came after the slot.
+-- and both must show that it came after the slot. Only its xmin can prove that it is published.
+--
+-- An example with since_xid 100, old_xid 200, published_xid 300, old_number 70, above 10, and no dead letter:
+--   xmin  order_by  verdict
+--   150   50        removable
+--   250   90        not_old_enough  published, but not `keep` ago
+--   250   50        removable       an old row that was updated
+--   350   50        not_old_enough  not published since its last change
+--   250   5         before_slot     a row from before the slot that was updated
 CREATE OR REPLACE FUNCTION walpost.verdict(p walpost.bounds, row_xmin xid, order_by text, event_id text) RETURNS text
 LANGUAGE sql STABLE RETURN CASE
   -- It was written after the slot began, and the slots have not published it yet, or not `keep` ago.

@@ -1,7 +1,8 @@
 -- Deletes the entries that are no longer needed from some batches of walpost.to_mark. It changes no row of the outbox table.
 --
--- An entry permits one row to be marked as sent. It stays while that row is unsent, or may not be visible yet. Any other entry goes,
--- so that a row which is set back later becomes a stray. README.md explains these terms, and the tests with IN and unnest.
+-- An entry permits one row to be marked as sent. It stays while that row is unsent and can still be marked, or may not be visible yet.
+-- Any other entry goes, so that a row which is set back later is not marked again. A round is one run of the marking, which reads the
+-- entries that are due, notes their rows, and marks those. README.md explains the tests with IN and unnest, and lists the other holes.
 --
 -- {batches}    the ids of the batches, as an array
 -- {of_round}   the ids of those among them that the round has read
