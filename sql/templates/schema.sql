@@ -45,7 +45,7 @@ BEGIN
     EXECUTE statements;
     INSERT INTO walpost.meta (version) VALUES ({version});
   ELSIF installed < {version} THEN
-    EXECUTE replace(upgrade, '{statements}', statements);
+    EXECUTE replace(upgrade, '{{statements}}', statements);
   END IF;
 
   -- The transaction goes on with the next migration.

@@ -28,9 +28,6 @@ pub const MIGRATIONS: &[&str] = &[
 /// Upgrades a schema of [`OLDER_6`]. The first migration takes the place of `{version_1}`.
 const FROM_OLDER_6: &str = include_str!("../../sql/migrations/01-from-old-6.sql");
 
-/// Surrounds the `{statements}` that bring an existing schema to `{version}`.
-pub const UPGRADE: &str = include_str!("../../sql/templates/migration.sql");
-
 /// The version that this binary works with.
 pub const VERSION: i32 = MIGRATIONS.len() as i32;
 
@@ -89,16 +86,21 @@ pub fn check(found: i32, database: &str) -> Result<(), Stop> {
     .with_fix(": ", what))
 }
 
+/// Returns the `statements` that bring an existing schema to `version`, with the steps before and after them.
+pub fn upgrade(version: usize, statements: &str) -> String {
+    format!(
+        include_str!("../../sql/templates/migration.sql"),
+        version = version,
+        statements = statements
+    )
+}
+
 /// Returns the one transaction that brings schema `walpost` from a version (0: none) to the last one of
 /// `migrations`. `exists`: the schema is there, perhaps empty. [`can_migrate`] must hold for `from`.
 pub fn migration(migrations: &[&str], from: i32, exists: bool) -> String {
     let pending = |done: usize| migrations[done..].join("\n");
     let version = migrations.len();
-    let upgrade = |statements: String| {
-        UPGRADE
-            .replace("{version}", &version.to_string())
-            .replace("{statements}", &statements)
-    };
+    let upgrade = |statements: String| upgrade(version, &statements);
     let schema = if exists {
         ""
     } else {

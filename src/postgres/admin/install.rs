@@ -48,26 +48,32 @@ pub struct Place<'a> {
 /// The statements that make this table as its preset has it. An error where columns are mapped that
 /// it would not have.
 pub fn outbox_sql(mapping: &Mapping, version_num: Option<i32>) -> Result<String, Stop> {
-    let text = match mapping.preset {
-        Preset::Walpost => include_str!("../../../sql/templates/outbox.sql"),
-        Preset::Debezium => include_str!("../../../sql/templates/outbox-debezium.sql"),
-    };
-    let makes = |column: &str| text.contains(&format!("\n  {column} "));
-    if let Some(column) = mapping.lacking(makes).next() {
-        return Err(stop!(
-            Exit::Usage,
-            "table {} does not exist, and its preset's table has no column {column}, which is mapped: create the table yourself",
-            table(&mapping.table)
-        ));
-    }
     // Time-ordered ids keep the unique index's writes together.
     let event_id = match version_num {
         Some(180_000..) => "pg_catalog.uuidv7()",
         _ => UUID_V7,
     };
-    Ok(text
-        .replace("{table}", &table(&mapping.table))
-        .replace("{event_id}", event_id))
+    let name = table(&mapping.table);
+    let text = match mapping.preset {
+        Preset::Walpost => format!(
+            include_str!("../../../sql/templates/outbox.sql"),
+            table = name,
+            event_id = event_id
+        ),
+        Preset::Debezium => format!(
+            include_str!("../../../sql/templates/outbox-debezium.sql"),
+            table = name,
+            event_id = event_id
+        ),
+    };
+    let makes = |column: &str| text.contains(&format!("\n  {column} "));
+    if let Some(column) = mapping.lacking(makes).next() {
+        return Err(stop!(
+            Exit::Usage,
+            "table {name} does not exist, and its preset's table has no column {column}, which is mapped: create the table yourself"
+        ));
+    }
+    Ok(text)
 }
 
 pub async fn create_table(

@@ -5,7 +5,7 @@ use crate::{
     base::table_name::TableName,
     postgres::{
         client::quote::{literal, table},
-        schema_version::{MIGRATIONS, UPGRADE, VERSION},
+        schema_version::{MIGRATIONS, VERSION, upgrade},
         slot::{
             condition::with_filter,
             facts::{Names, SlotFacts},
@@ -16,9 +16,11 @@ use crate::{
 
 /// Lets `role` connect, and runs `more`. A server for tests may lack the role.
 pub fn grants(role: &str, more: &str) -> String {
-    let body = include_str!("../../../sql/templates/grants.sql")
-        .replace("{role_text}", &literal(role))
-        .replace("{more}", more);
+    let body = format!(
+        include_str!("../../../sql/templates/grants.sql"),
+        role_text = literal(role),
+        more = more
+    );
     block("grants", &body)
 }
 
@@ -39,21 +41,25 @@ pub fn publication(names: &Names, facts: Option<&SlotFacts>) -> String {
         let values = [&table.schema, &table.name, &definition].map(|text| literal(text));
         format!("({})", values.join(", "))
     });
-    let body = include_str!("../../../sql/templates/publication.sql")
-        .replace("{name}", &literal(&names.publication))
-        .replace("{create}", &create_publication(names, facts))
-        .replace("{tables}", &rows.collect::<Vec<_>>().join(",\n      "));
+    let body = format!(
+        include_str!("../../../sql/templates/publication.sql"),
+        name = literal(&names.publication),
+        create = create_publication(names, facts),
+        tables = rows.collect::<Vec<_>>().join(",\n      ")
+    );
     block("publication", &body)
 }
 
 /// Creates schema `walpost` for `role`, or upgrades it, as `init` would.
 pub fn schema(role: &str) -> String {
     let versions: Vec<_> = MIGRATIONS.iter().map(|one| quoted("sql", one)).collect();
-    let body = include_str!("../../../sql/templates/schema.sql")
-        .replace("{upgrade}", &quoted("sql", UPGRADE))
-        .replace("{version}", &VERSION.to_string())
-        .replace("{versions}", &versions.join(", "))
-        .replace("{role_text}", &literal(role));
+    let body = format!(
+        include_str!("../../../sql/templates/schema.sql"),
+        upgrade = quoted("sql", &upgrade(MIGRATIONS.len(), "{statements}")),
+        version = VERSION,
+        versions = versions.join(", "),
+        role_text = literal(role)
+    );
     format!(
         "-- Creates schema walpost, or upgrades it to version {VERSION}. Afterwards, walpost init creates the slot.\n{}",
         block("schema", &body)
