@@ -54,6 +54,3 @@ pub use self::{
     },
     settings::Settings,
 };
-
-// For `consume/handler/function.rs`.
-pub(crate) use crate::codec;

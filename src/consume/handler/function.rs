@@ -11,6 +11,7 @@ use tokio_postgres::{Row, error::SqlState};
 use super::failure::{OnFailure, result_of};
 use crate::{
     base::table_name::TableName,
+    codec::schema_id,
     consume::{
         core::{CallResult, ConsumerRecord, EventTimes, SkippedInCall},
         store::{
@@ -20,7 +21,6 @@ use crate::{
         },
     },
     core::{
-        codec::schema_id,
         dead_letter::{messages::Fault, privacy::public},
         record::stored::write_headers_object,
     },

@@ -1,1 +1,0 @@
-//! Empty: `sql/build.rs` joins statements with their parts.

@@ -1,1 +1,0 @@
-//! Empty: `format!` fills the holes, as `script.rs` describes.
