@@ -1101,7 +1101,7 @@ COMMENT ON FUNCTION walpost.attached IS 'the first transaction whose rows of a p
 -- Which shard does a slot publish? Slot walpost_shard_2_of_4 has shard 2 of 4, and a slot without shards counts as shard 1 of 1.
 --
 -- A user may have given such a name to a slot without shards. Only its fingerprint shows that, which is the record of its publication in
--- walpost.slot.publication. If that shows nothing, the name counts, so that clean-up waits for the other shards.
+-- walpost.slot.publication. While that column has the note of a trouble instead, the name counts, so that clean-up waits for other shards.
 CREATE FUNCTION walpost.shard(slot text) RETURNS TABLE (number integer, count integer)
 LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
   WITH by_name AS (
@@ -1343,6 +1343,7 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
         WHERE actual.slot_name = s.slot AND actual.database = current_database() AND actual.wal_status <> 'lost'
           AND actual.confirmed_flush_lsn <= s.reserved_lsn)
       -- Each of its backfills has ended: it has read its table for the last time, and the slot has confirmed that.
+      -- read_to is NULL until then, and so is this test.
       AND true = ALL (SELECT NOT b.reads_again AND b.read_to <= s.confirmed_lsn FROM walpost.backfill b WHERE b.slot = s.slot)
     LEFT JOIN LATERAL (
       -- Without keep, that is where it stands now.
@@ -1438,6 +1439,7 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
       WHEN leaf.attached <= (SELECT c.since_xid FROM walpost.coverage(partition_coverage.outbox) c) THEN ''
       -- One transaction has created and attached it, and since_xid excludes what that one wrote.
       WHEN leaf.attached::text::bigint = leaf.created::text::bigint + 1 THEN ''
+      ELSE NULL
     END AS above,
     recorded.order_by, recorded.partition IS NOT NULL AS is_recorded
   -- A record is void once its partition was attached again.
@@ -1469,7 +1471,7 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
     (SELECT xid::text::bigint FROM passed_now) AS published_xid,
     (SELECT xid::text::bigint FROM passed_keep_ago) AS old_xid,
     order_column.type AS order_type,
-    -- It must also lie above both their bounds.
+    -- It must also lie above both their bounds. NULL means that no row precedes, and greatest passes over it.
     greatest(
       walpost.bound_number(beginning.above, beginning.order_by, proof.order_by, order_column.type),
       walpost.bound_number(part.above, part.order_by, proof.order_by, order_column.type)) AS above,
@@ -1498,7 +1500,9 @@ CREATE FUNCTION walpost.verdict(p walpost.bounds, row_xmin xid, order_by text, e
 LANGUAGE sql STABLE RETURN CASE
   -- It was written after the slot began, and the slots have not published it yet, or not `keep` ago.
   WHEN walpost.full_xid(row_xmin, p.next_xid) >= p.since_xid
+    -- Published,
     AND (walpost.full_xid(row_xmin, p.next_xid) < p.published_xid
+      -- and old by its xmin or by its order_by.
       AND (walpost.full_xid(row_xmin, p.next_xid) < p.old_xid OR walpost.order_number(order_by, p.order_type) <= p.old_number)
     ) IS NOT TRUE
     THEN 'not_old_enough'
