@@ -1,5 +1,7 @@
 //! Reads the command line, starts the log, runs one command and exits with its code.
 
+use std::io::{self, Write as _};
+
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{execute, output::is_closed_pipe};
@@ -69,6 +71,10 @@ pub fn main(allocator: Option<(&'static str, String)>) -> ! {
         }
         Exit::of(&error)
     });
+    if exit == Exit::Done {
+        // A command reports a failed write itself. This only passes on an unfinished last line.
+        let _ = io::stdout().flush();
+    }
     shutdown::exit(exit as i32)
 }
 

@@ -1,8 +1,6 @@
 //! Signals → two tokens: the first SIGTERM or SIGINT asks to finish, the second one to end at once.
 //! SIGHUP, which a closed terminal or a habit of reloading sends, changes nothing.
 
-use std::io::Write as _;
-
 use anyhow::Context as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -74,13 +72,13 @@ pub async fn until<T>(stop: &CancellationToken, work: impl Future<Output = T>) -
 
 /// Ends the process without the exit handlers of C libraries. Those free OpenSSL's state, which a thread that is
 /// starting a Kafka client may still use, so the process would die of SIGSEGV instead of returning its code.
+///
+/// It does not flush an unfinished line of stdout, whose lock a thread may hold while it waits for a full pipe.
 #[expect(unsafe_code)]
 pub fn exit(code: i32) -> ! {
     unsafe extern "C" {
         safe fn _exit(code: i32) -> !;
     }
-    // A command reports a failed write itself. This only passes on an unfinished last line.
-    let _ = std::io::stdout().flush();
     _exit(code)
 }
 
@@ -135,6 +133,8 @@ mod tests {
     #[test]
     fn a_vital_task_that_panics_ends_the_process() {
         if env::var_os(CHILD).is_some() {
+            // As a thread does that waits for a full pipe.
+            let _output = std::io::stdout().lock();
             let runtime = tokio::runtime::Runtime::new().unwrap();
             runtime.spawn(async {
                 let _vital = Vital;

@@ -630,6 +630,22 @@ fn a_lost_connection_that_a_function_tells_of_is_the_functions() {
     run.stop(0);
 }
 
+/// Only the fence tells this process what the other one's clean-up has done, and the claim shares its round trip.
+#[test]
+fn a_recent_event_that_another_process_has_forgotten_is_not_applied_again() {
+    let shop = Shop::new(1);
+    let mut run = shop.consume();
+    shop.send("1", "a", "{}");
+    shop.wait_effects(&["1"]);
+    shop.scene.sql.run(
+        "DELETE FROM walpost.inbox; UPDATE walpost.consumer_position SET forgotten = now() + interval '1 hour'",
+    );
+    shop.send("1", "a", "{}");
+    shop.wait_letters(&["1 dead"]);
+    assert_eq!(shop.effects(), ["1"]);
+    run.stop(0);
+}
+
 #[test]
 fn an_event_that_comes_after_its_id_was_forgotten_waits_for_an_operator_on_every_version() {
     let shop = Shop::with(1, "function = \"public.on_event\"\nkeep = \"1s\"");

@@ -477,9 +477,20 @@ impl PartitionStore for StoreConnection {
     ) -> Result<Option<InboxFacts>> {
         let looks_for_due = true;
         self.defer_begin(ownership, looks_for_due)?;
+        let kept_until = self.client.topic().kept_until(records);
         let facts = self.claim(records).await?;
-        let is_owner = self.confirm_begin(ownership.partition).await?;
-        Ok(is_owner.then_some(facts))
+        if !self.confirm_begin(ownership.partition).await? {
+            return Ok(None);
+        }
+        if self.client.topic().kept_until(records) == kept_until {
+            return Ok(Some(facts));
+        }
+        // The fence shows that the inbox has forgotten events as recent as these, which the claim did not expect.
+        self.rollback().await?;
+        if !self.begin(ownership).await? {
+            return Ok(None);
+        }
+        self.claim(records).await.map(Some)
     }
 
     fn may_have_left_due(&self, partition: i32) -> bool {

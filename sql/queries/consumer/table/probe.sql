@@ -1,5 +1,6 @@
 -- Reads what each transaction must know, more cheaply than columns.sql. The table must be locked.
--- Column definition changes whenever the result of columns.sql may have changed. It is NULL if there is no such table.
+-- Column definition changes with the result of columns.sql, and is NULL if there is no such table. It misses only a new name of a
+-- collation, or of a type within a domain or an array. The statement that has the old name then fails, and the layout is read again.
 -- $1 consumer, $2 schema, $3 name
 SELECT (
     -- Each change of a row in the catalogue gives it a new xmin. Another server may use the same transaction ids again.
