@@ -5,7 +5,6 @@ pub(crate) mod authentication;
 pub(crate) mod connect;
 pub mod conninfo;
 pub(crate) mod copy_chunks;
-pub(crate) mod encrypted;
 pub(crate) mod error;
 pub(crate) mod predicate;
 pub(crate) mod quote;

@@ -21,7 +21,8 @@ use openssl::{
         verify::X509VerifyFlags,
     },
 };
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio_openssl::SslStream;
 use tokio_postgres::{
     config,
     tls::{ChannelBinding, TlsConnect, TlsStream},
@@ -30,15 +31,18 @@ use tokio_postgres::{
 use super::{
     authentication::{Demands, Login},
     conninfo::{ConnInfo, Root, SslMode, Tls},
-    encrypted::Encrypted,
     socket::Socket,
 };
 use crate::{base::command_line::protect_file, os::env::Secret};
 
+/// A TLS record carries one small message and a read returns one record, so what the socket has
+/// is gathered below TLS: one system call instead of thousands.
+const BELOW_TLS: usize = 256 * 1024;
+
 /// A connection to PostgreSQL's port or socket.
 pub enum Transport {
     Plain(Socket),
-    Tls(Box<Encrypted>),
+    Tls(Box<SslStream<BufReader<Socket>>>),
 }
 
 /// The same with its login watched.
@@ -122,8 +126,6 @@ fn connector(tls: &Tls) -> anyhow::Result<SslConnector> {
 /// Reads root certificates, revocations, certificate and key.
 fn configure(builder: &mut SslContextBuilder, tls: &Tls) -> anyhow::Result<()> {
     builder.set_min_proto_version(Some(SslVersion::TLS1_2))?;
-    // Otherwise OpenSSL asks for each record's header and body separately, and frees its buffer after each record.
-    builder.set_read_ahead(true);
     builder.set_alpn_protos(b"\x0apostgresql")?;
     builder.set_verify(if verifies(tls) {
         SslVerifyMode::PEER
@@ -220,8 +222,8 @@ pub(in crate::postgres) async fn handshake(
         .configure()?
         .verify_hostname(full)
         .into_ssl(name)?;
-    let mut stream = Encrypted::new(ssl, socket)?;
-    if let Err(error) = stream.connect().await {
+    let mut stream = SslStream::new(ssl, BufReader::with_capacity(BELOW_TLS, socket))?;
+    if let Err(error) = Pin::new(&mut stream).connect().await {
         return Err(match stream.ssl().verify_result() {
             X509VerifyResult::OK => anyhow!(error).context("TLS handshake failed"),
             reason => anyhow!(
