@@ -19,6 +19,7 @@ import pairs
 import processes
 import publishing
 import warming
+from headline import WARM_UP_RATE
 from resident import Resident
 
 SOURCE = "debezium-tuned"
@@ -140,11 +141,11 @@ def measure(bench: Any, rate: int, who: str) -> pairs.Figures:
 
 def run(bench: Any) -> None:
     options = bench.options
-    # The highest rate warms the JVMs fastest, including the broker's.
-    highest = max(options.rates)
+    warm_up = partial(measure, bench, WARM_UP_RATE)
+    # A broker that still compiles its code takes a core from all that is measured.
+    warming.warm(bench, "The broker", partial(warm_up, "walpost"), costs=["broker, µs/event"])
     for peer in options.peers:
-        warming.warm(bench, peer, partial(measure, bench, highest, peer), costs=["p50 ms", "publisher, µs/event", "consumer, µs/event"])
-    bench.say(f"  warm-up: {pairs.describe(measure(bench, highest, 'walpost'))}")
+        warming.warm(bench, peer, partial(warm_up, peer), costs=["p50 ms", "publisher, µs/event", "consumer, µs/event"])
     names = [*pairs.builds(bench), *options.peers]
     runs = {rate: pairs.alternate(bench, names, partial(measure, bench, rate), warm_up=False) for rate in options.rates}
     bench.result["pairs"] = {f"{rate:,} events a second": of for rate, of in runs.items()}
