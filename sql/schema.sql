@@ -1101,7 +1101,7 @@ COMMENT ON FUNCTION walpost.attached IS 'the first transaction whose rows of a p
 -- Which shard does a slot publish? Slot walpost_shard_2_of_4 has shard 2 of 4, and a slot without shards counts as shard 1 of 1.
 --
 -- A user may have given such a name to a slot without shards. Only its fingerprint shows that, which is the record of its publication in
--- walpost.slot.publication. While that column has the note of a trouble instead, the name counts, so that clean-up waits for other shards.
+-- walpost.slot.publication. If that record lists no table, the name counts, so that clean-up waits for the other shards.
 CREATE FUNCTION walpost.shard(slot text) RETURNS TABLE (number integer, count integer)
 LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
   WITH by_name AS (
@@ -1164,7 +1164,7 @@ LANGUAGE sql STABLE ROWS 2 SET search_path = pg_catalog, pg_temp SET jit = off A
 $$;
 COMMENT ON FUNCTION walpost.slots_of IS 'internal: the slots that must publish the rows of an outbox table, with their groups and shards';
 
--- Returns what walpost.covered has recorded for each of those slots: its beginning, from which on its stream has the table's rows.
+-- Returns what walpost.covered has recorded for each slot of walpost.slots_of: its beginning, from which on its stream has the table's rows.
 --
 -- root, name       The table that the slot publishes. It is the given one, or one that this is a partition of.
 -- where_setting    Setting `where`, as the server prints it. Empty without that setting.
@@ -1205,6 +1205,12 @@ COMMENT ON FUNCTION walpost.beginnings_of IS 'internal: the row filter of each s
 --
 -- When a recovery creates a slot again, that begins a new life. The slot is now in `life`, which began at LSN `life_began`.
 -- Positions of earlier lives usually count, so that a recovery does not make the rows wait for `keep` again.
+--
+-- An example. Life 2 began at LSN 500, and the last horizon up to that LSN was written at 09:00.
+--   life  LSN  at     counts
+--   1     400  08:00  yes: this is the usual case
+--   1     600  09:10  yes: the old slot was still read while the new one was made
+--   1     900  08:00  no: this server had not reached LSN 900 by 09:00, so the row was restored from another cluster
 CREATE FUNCTION walpost.past_position(slot text, life integer, life_began pg_lsn, up_to timestamptz) RETURNS TABLE (lsn pg_lsn, at timestamptz)
 LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp SET jit = off AS $$
   SELECT past.lsn, past.at FROM walpost.passed past
@@ -1215,10 +1221,9 @@ LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp SET jit = off A
       -- A backfill of all rows was requested later. It may publish old rows for the first time, so `keep` begins again.
       WHEN EXISTS (SELECT FROM walpost.backfill b
         WHERE b.slot = past_position.slot AND b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at > past.at) THEN false
-      -- The usual case: an earlier life had not come as far as this one's beginning.
+      -- The position lies before the beginning of this life.
       WHEN past.lsn <= life_began THEN true
-      -- It lies beyond that beginning, so it must be later than the last time at which this server's WAL was seen before it.
-      -- Otherwise it is a position in the WAL of another cluster, restored from a dump.
+      -- The position lies after that beginning. Then it must also be later in time, as the example's last two rows show.
       ELSE past.at > (SELECT seen.at FROM walpost.mark seen WHERE seen.lsn <= life_began ORDER BY seen.lsn DESC LIMIT 1)
     END
   ORDER BY past.at DESC LIMIT 1
