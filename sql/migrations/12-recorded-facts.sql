@@ -353,7 +353,7 @@ COMMENT ON FUNCTION walpost.beginnings_of IS 'internal: the row filter of each s
 -- An example. Life 2 began at LSN 500, and the last horizon up to that LSN was written at 09:00.
 --   life  LSN  at     counts
 --   1     400  08:00  yes: this is the usual case
---   1     600  09:10  yes: the old slot was still read while the new one was made
+--   1     600  09:10  yes: by 09:10 this server can have reached LSN 600
 --   1     900  08:00  no: this server had not reached LSN 900 by 09:00, so the row was restored from another cluster
 CREATE FUNCTION walpost.past_position(slot text, life integer, life_began pg_lsn, up_to timestamptz) RETURNS TABLE (lsn pg_lsn, at timestamptz)
 LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp SET jit = off AS $$
