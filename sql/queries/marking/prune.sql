@@ -1,15 +1,23 @@
 -- Deletes the entries that are no longer needed from some batches of walpost.to_mark. It changes no row of the outbox table.
 --
--- An entry permits one row to be marked as sent. It stays while that row is unsent and can still be marked, or may not be visible yet.
--- Any other entry goes, so that a row which is set back later is not marked again. A round is one run of the marking, which reads the
--- entries that are due, notes their rows, and marks those. README.md explains the tests with IN and unnest, and lists the other holes.
+-- An entry says that one row was delivered, and so permits it to be marked as sent. A row of walpost.to_mark is a batch of entries.
+-- A round of marking reads the batches that are due, looks their rows up, marks those, and then runs this statement.
 --
+-- An entry stays while its row is unsent and can still be marked, or may not be visible yet. Any other entry goes, so that a row which
+-- somebody later sets back to unsent is not marked again. Steps 1 to 3 decide that. Steps 4 and 5 only pack what stays into batches.
+-- For example, a batch has the entries 7, 8 and 9. The round has marked row 7, row 8 was locked, and row 9 was deleted long ago.
+-- The batch is then replaced by one with entry 8, which is due in 30 seconds.
+--
+-- Read "(x IN (SELECT unnest(list) FROM t)) IS TRUE" as "x is in that list". In this form the server builds one hash table, whatever its
+-- statistics say. OFFSET 0 keeps it from building one for each partition.
+--
+-- walpost replaces each name in braces. README.md lists those that describe the outbox table, and the others are:
 -- {batches}    the ids of the batches, as an array
 -- {of_round}   the ids of those among them that the round has read
 -- {in_range}   the range of order_by that read_due.sql has returned
 -- {has_groups}, {is_in_all_groups}  see the files of those names
 -- {may_wait}   whether the publisher reads commits that still wait for a synchronous standby
--- $1           the hashes of the rows that the round has noted; see read_rows.sql
+-- $1           the hashes of the rows that the round has found; see read_rows.sql
 WITH constant AS NOT MATERIALIZED (
   SELECT
     -- The order_by of an entry that has only the event id, as that of a resend may.
@@ -27,6 +35,7 @@ WITH constant AS NOT MATERIALIZED (
     stored_by >= pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::bigint
       -- After a restore, stored_by can lie in the future.
       AND stored_by < pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint
+      -- That ends after the longest commit, unless the commit may be waiting for a synchronous standby.
       AND (stored_at > pg_catalog.now() - longest_commit
         OR ({may_wait} AND pg_catalog.current_setting('synchronous_standby_names') <> '')) AS may_lack_rows
   FROM walpost.to_mark, constant WHERE id = ANY ({batches}) FOR UPDATE OF to_mark SKIP LOCKED
@@ -52,7 +61,7 @@ WITH constant AS NOT MATERIALIZED (
     -- Its row is unsent.
     (e.order_text, e.id_text) IN (SELECT pg_catalog.unnest(order_texts), pg_catalog.unnest(id_texts) FROM unsent_rows)
     OR (e.order_text = no_order AND e.id_text IN (SELECT pg_catalog.unnest(id_texts) FROM unsent_rows))
-    -- Its row may not be visible yet. That of a resend was visible, and so was one that the round has noted.
+    -- Its row may not be visible yet. That of a resend was visible, and so was one that the round has found.
     OR (e.may_lack_rows AND e.order_text <> no_order
       AND pg_catalog.hashtextextended(e.order_text || ' ' || e.id_text, 0) NOT IN (SELECT pg_catalog.unnest((SELECT $1::bigint[]))))
   ) IS TRUE
