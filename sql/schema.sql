@@ -1328,6 +1328,7 @@ COMMENT ON FUNCTION walpost.has_open_letter IS 'internal: whether a row has an o
 --   LSN has passed all rows of older transactions.
 -- * A slot's beginning is the first transaction whose rows it has. It has passed earlier rows without publishing them.
 --
+-- A row that took its number from a sequence `keep` ago counts as that old, even if it was committed or updated later.
 -- A group is a destination that needs all rows. Its shards are slots that divide the rows among them.
 -- A row that walpost was told to skip counts as published: one of a quiet transaction, or one whose dead letter was ignored.
 -- sql/queries/cleanup/delete_published.sql has the DELETE that calls walpost.proof and walpost.verdict.
