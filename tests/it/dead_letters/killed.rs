@@ -15,7 +15,7 @@ const PARK: &str = "INTO walpost.dead_letter AS d";
 const DUE: &str = "/* after Due */";
 const TAKE: &str = "/* after Release */, held_behind = NULL";
 const RESOLVE: &str = "/* after Resolve */";
-const CLOSE: &str = "Closes the originals of resends";
+const CLOSE: &str = "next_retry_at = NULL, acted_by = r.acted_by";
 const FAIL: &str = "status = $2, attempts = attempts";
 const HOLDS: &str = "SET held_behind = $1";
 const RETURN: &str = "/* after Return */";

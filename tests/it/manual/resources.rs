@@ -126,13 +126,13 @@ fn a_publishers_connections_are_few_and_its_statements_follow_the_clock() {
         ("logins", log.count("=walpost:probe"), 0, 10.0),
         (
             "polls of dead letters",
-            log.count("dead letters that are to be sent"),
+            log.count("d.status = 'replaying' AND d.id > $2"),
             3,
             30.0,
         ),
         (
             "deletions of dead letters",
-            log.count("Deletes the old closed"),
+            log.count(") AS next_after"),
             1,
             600.0,
         ),
